@@ -1,4 +1,4 @@
-"""The classes of emad.torch. Each is an adapter: it has its original's interface, and calls an Engine (../_ema/) for the rest.
+"""The classes of emad.torch. Each adapts an Engine (../_ema/) to the interface of a third-party class, its "original".
 
-adapter.py has the methods that all share, and for_callbacks.py the EMA of the callbacks.
+adapter.py has the methods that all of them share, and for_callbacks.py has the EMA that the callbacks use.
 """

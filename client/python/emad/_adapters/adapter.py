@@ -1,4 +1,4 @@
-"""The methods that all classes of emad.torch have beside their originals'. Each forwards to the engine."""
+"""The base classes of emad.torch, with the methods that emad adds to the third-party interfaces."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ Self = TypeVar("Self", bound="Adapter")
 
 
 class Adapter:
-    """An EMA that the daemon keeps."""
+    """An EMA that is stored in the daemon."""
 
     _engine: Engine
     _uncalled: tuple[str, ...] = ()
-    """What the original's update calls or reads, and this class's does not, because the daemon averages."""
+    """The members that the original class uses in its update. Overriding them has no effect, as the daemon averages."""
 
     @property
     def name(self) -> str:
@@ -36,7 +36,7 @@ class Adapter:
 
     @property
     def every(self) -> int:
-        """One update in so many copies the weights. With ``every="auto"`` it is 1 until it has been chosen."""
+        """The number of updates per copy of the weights. With ``every="auto"`` it is 1 until a value is chosen."""
         return self._engine.every.value
 
     @property
@@ -55,7 +55,7 @@ class Adapter:
         """Waits until all updates are in the EMA, and warns of those that were refused or lost.
 
         Args:
-            timeout: Seconds to wait. By default the client's, and longer for a rank that has not come to the latest step.
+            timeout: Seconds to wait. The default is the client's timeout, extended while another rank is behind.
 
         Raises:
             emad.Error: The daemon is unreachable, or the time has passed.
@@ -68,9 +68,9 @@ class Adapter:
         """Writes the EMA to a safetensors file, atomically.
 
         Args:
-            path: With the suffix .pt, .pth, .ckpt or .bin the file is one of ``torch.save`` instead.
-            profile: Another profile than the main one.
-            dtype: Of all floating-point tensors in the file. By default they have the EMA's own.
+            path: The file to write. With the suffix .pt, .pth, .ckpt or .bin it has the format of ``torch.save``.
+            profile: The profile to save. The default is the main one.
+            dtype: The dtype of all floating-point tensors in the file. By default they keep the EMA's dtype.
             tied_once: Write tied weights under one name only, as for ``Client.export``.
 
         Returns:
@@ -84,13 +84,13 @@ class Adapter:
         return exported
 
     def score(self, scores: Any = None, *, profile: str | None = None, lower: Lower = None, **named: Any) -> None:
-        """Stores validation metrics of the EMA as it is now, as in ``ema.score(accuracy=0.93)``.
+        """Stores validation metrics for the EMA's current version, as in ``ema.score(accuracy=0.93)``.
 
-        The call returns when the scores are on disk, with their version. If the daemon fails, there is a warning.
+        The call returns when the scores and their version are on disk. If the daemon fails, it only warns.
 
         Args:
             scores: Metrics by name.
-            profile: The profile that was validated. Inside ``average_parameters(model, profile)`` it is that one.
+            profile: The profile that was validated. Inside ``average_parameters(model, profile)``, that is the default.
             lower: Whether lower values are better, as for ``emad.View.score``.
             **named: Further metrics.
         """
@@ -103,11 +103,12 @@ class Adapter:
             for row in ema.new_scores():
                 wandb.log(row)    # {"ema/step": 1000, "ema/fid": 3.1}
 
-        It makes one small request. Call it on rank 0, as often as you log. It does not raise if the daemon is unreachable.
+        It makes one small request. Call it on rank 0, as often as you log. It does not raise if the daemon is
+        unreachable.
 
         Returns:
-            A dict for each evaluated step, oldest first. Metrics of a further profile are called "ema/PROFILE/NAME". The first call
-            after a resume returns all of the run's scores.
+            A dict for each evaluated step, oldest first. Metrics of a further profile are called "ema/PROFILE/NAME".
+            The first call after a resume returns all of the run's scores.
         """
         return self._engine.new_scores()
 
@@ -134,23 +135,25 @@ class Adapter:
 
     @property
     def _client(self) -> Client:
-        """Scripts for earlier releases ask the daemon through it."""
+        """The client. Scripts for earlier releases use this attribute to query the daemon."""
         return self._engine.client
 
     def _on_result(self) -> None:
         """Called when the script has saved or scored the EMA."""
 
     def _warn_of_overrides(self) -> None:
-        """Call it in each update: a subclass may override these members, and a script may replace them at any time."""
+        """Warns if a member in `_uncalled` is overridden. Call it in each update, as scripts may patch at any time."""
         own, kind = self.__dict__, type(self)
-        defined = vars(kind) if kind.__module__ == "emad.torch" else None  # getattr() is slow for what a class lacks
+        # Use the class's own dict where possible, because getattr() is slow for missing attributes.
+        defined = vars(kind) if kind.__module__ == "emad.torch" else None
         for name in self._uncalled:
             member = own.get(name) or (getattr(kind, name, None) if defined is None else defined.get(name))
-            if (
+            is_overridden = (
                 member is not None
                 and not isinstance(member, property)
                 and not str(getattr(member, "__module__", "")).startswith(__package__)
-            ):
+            )
+            if is_overridden:
                 own["_uncalled"] = tuple(other for other in self._uncalled if other != name)
                 advice = "Give the decays as schedule= (`emactl explain` lists them), or write your own avg_fn for AveragedModel"
                 warn(
@@ -165,7 +168,7 @@ class ModuleAverage(Adapter):
 
     @property
     def is_sharded(self) -> bool:
-        """Whether several processes hold the model together. All of them then read its EMA at the same time."""
+        """Whether the model is sharded over several processes. All of them must then read the EMA together."""
         return self._engine.topology.plan is not None
 
     @property
@@ -176,14 +179,14 @@ class ModuleAverage(Adapter):
     def average_parameters(
         self, model: torch.nn.Module, profile: str | None = None
     ) -> AbstractContextManager[torch.nn.Module]:
-        """Swaps the EMA into the model, in place, for the with block. The raw weights come back whatever happens.
+        """Swaps the EMA into the model, in place, for the with block. The model's own weights are always restored.
 
         Layers that merge weights in ``eval()``, as loralib's do, merge the EMA inside the block and the raw weights
         after it.
 
         Args:
             model: The model, with or without its wrappers.
-            profile: Another profile than the main one.
+            profile: The profile to swap in. The default is the main one.
 
         Returns:
             A context manager that yields the model.
@@ -197,7 +200,8 @@ class ModuleAverage(Adapter):
     def copy_to(self, model: torch.nn.Module) -> None:
         """Copies the EMA into a model permanently.
 
-        The model that trains keeps its integer buffers, such as counters. Another one gets all that ``.ema`` has.
+        The model that is being trained keeps its integer buffers, such as counters. Any other model gets all tensors of
+        ``.ema``.
 
         Args:
             model: The model, with or without its wrappers.

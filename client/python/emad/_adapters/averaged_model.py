@@ -1,4 +1,4 @@
-"""AveragedModel: the class of that name in torch.optim.swa_utils."""
+"""A drop-in replacement for torch.optim.swa_utils.AveragedModel."""
 
 from __future__ import annotations
 
@@ -60,18 +60,21 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
             averaged.update_parameters(model)
         validate(averaged)
 
-    As in torch the first update copies the model. States load in both directions, and a copy or a pickle is of torch's class.
+    As in torch, the first update copies the model. Each class can load the other's states. Copying or pickling this
+    object gives an instance of torch's class.
 
     Args:
         model: As for ``ModelEMA``.
-        device: Where ``.module`` is. By default it is where the model is.
-        avg_fn: ``ema(decay)``, ``swa()``, any other schedule, or what torch's ``get_ema_avg_fn`` and ``get_swa_avg_fn`` make. A function
-            of your own runs in ``update_parameters()``, at the cost that it has with torch's class. By default all weights count equally.
-        multi_avg_fn: The same, instead of ``avg_fn``.
-        use_buffers: Whether floating-point buffers are averaged. Otherwise they are the model's latest, as integers always are.
+        device: The device of ``.module``. The default is the model's.
+        avg_fn: ``ema(decay)``, ``swa()``, any other schedule, or the result of torch's ``get_ema_avg_fn`` or
+            ``get_swa_avg_fn``. A custom function runs in ``update_parameters()``, and costs as much as with torch's
+            class. By default all updates count equally.
+        multi_avg_fn: An alternative to ``avg_fn`` that accepts the same values.
+        use_buffers: Whether floating-point buffers are averaged. Otherwise they are copied from the model, as integer
+            buffers always are.
 
     Raises:
-        TypeError: A function of your own is given for a sharded model.
+        TypeError: A custom function is given for a sharded model.
         emad.Error: As for ``ModelEMA``.
     """
 
@@ -106,12 +109,13 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
             self._own = OwnFunction(
                 model, device, {"multi_avg_fn" if avg_fn is None else "avg_fn": function}, self.use_buffers
             )
-        self._own_generation = -1  # the engine's, while the function of the user's own has the EMA's values
+        # The engine's generation at which the custom avg_fn's copy was last in sync with the EMA, or -1 if it is not.
+        self._own_generation = -1
         self._counter, self._is_strict = Counter(), False
-        self._changes: dict[object, Callable[[torch.nn.Module], Any]] = {}  # that wait for `.module` to be made
-        self._loading: tuple[Mapping[str, Any], Mapping[str, Any] | None] | None = (
-            None  # the values and extras of a state
-        )
+        # Calls such as train() and to() that are applied to `.module` once it is created.
+        self._changes: dict[object, Callable[[torch.nn.Module], Any]] = {}
+        # The values and extras of the state that is being loaded.
+        self._loading: tuple[Mapping[str, Any], Mapping[str, Any] | None] | None = None
         style = ShadowStyle(
             functools.partial(_prepared, weakref.ref(self), device), self.use_buffers, takes_passing=True, device=device
         )
@@ -122,16 +126,16 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         self._engine = Engine(source, given, setup)
         self._infinite = source.infinite
         self.register_buffer("n_averaged", torch.tensor(0, dtype=torch.long, device=device))
-        self._errors: list[str] = []  # PyTorch's, of the state that is being loaded
-        self._prefix = _MODULE  # of `.module` in that state
+        self._errors: list[str] = []  # PyTorch's list of error messages for the current load.
+        self._prefix = _MODULE  # The prefix of the keys of `.module` in the state that is being loaded.
         self._show_count()
         self.register_load_state_dict_post_hook(AveragedModel._end_loading)  # type: ignore[no-untyped-call]
-        self._modules.setdefault("module", None)  # until somebody asks for it
+        self._modules.setdefault("module", None)  # The submodule is created at its first use.
         self.__dict__["_modules"] = self._children = Table(self._modules.items(), self._engine.averaged.wake)
 
     @in_each_step
     def update_parameters(self, model: torch.nn.Module) -> None:
-        """Averages the model's current weights in. Call it after ``optimizer.step()``.
+        """Updates the average with the model's current weights. Call it after ``optimizer.step()``.
 
         Args:
             model: The model, with or without its wrappers.
@@ -149,7 +153,7 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
             else:
                 self._update_own(self._own, model)
             self._show_count()
-        except BaseException:  # Ctrl-C may have come after the update was counted
+        except BaseException:  # Ctrl-C may have come after the update was counted.
             self._show_count()
             raise
 
@@ -157,18 +161,14 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
     def module(self) -> torch.nn.Module:
         """A copy of the model without its wrappers that has the averaged values whenever it is called or read.
 
-        Converting it does not convert the average. Values that are written into it, as by ``update_bn``, become the average.
+        Casting it does not cast the average. Values that are written into it, as by ``update_bn``, become the average.
         """
         return self._engine.averaged.current()
 
     def __getattr__(self, name: str) -> Any:
         found = super().__getattr__(name)
-        if (
-            name == "n_averaged"
-            and not is_compiling()
-            and self._engine.is_pending
-            and self._counter.assigned(buffers_of(self)[name], True) is None
-        ):
+        may_be_outdated = name == "n_averaged" and not is_compiling() and self._engine.is_pending
+        if may_be_outdated and self._counter.assigned(buffers_of(self)[name], True) is None:
             self._engine.read_count()
             self._show_count()
         return found
@@ -186,7 +186,7 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         return module(*arguments, **options)
 
     def train(self, mode: bool = True) -> AveragedModel:
-        """As torch's. Like ``to()`` it does not make ``.module``, which takes memory, but applies to it once it is made."""
+        """Sets the training mode. If ``.module`` has not been created yet, this and ``to()`` apply once it is."""
         return self._changed(lambda module: module.train(mode), functools.partial(super().train, mode), "mode")
 
     def _apply(self, fn: Callable[[torch.Tensor], torch.Tensor], *arguments: Any, **options: Any) -> AveragedModel:
@@ -194,11 +194,15 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         return self._changed(lambda module: module._apply(fn), whole, object())  # type: ignore[no-untyped-call]
 
     def _changed(self, later: Callable[[torch.nn.Module], Any], now: Callable[[], Any], kind: object) -> AveragedModel:
-        """now: changes this module and its children. later: the same for `.module`, if that has not been made."""
+        """Calls `now` to change this module and its children.
+
+        If `.module` does not exist yet, `later` is saved for it.
+        """
         try:
             if self._engine.averaged.existing is None:
                 self._changes[kind] = later
-                self.__dict__["_modules"] = dict(dict.items(self._children))  # reading the table itself would make it
+                # Use a plain dict for now, because reading `_children` would create `.module`.
+                self.__dict__["_modules"] = dict(dict.items(self._children))
             now()
             self.__dict__["_modules"] = self._children
         except BaseException:
@@ -206,17 +210,18 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
             raise
         return self
 
-    # Earlier releases have these two methods in this class. They read the table of children, which brings these up to date.
+    # Earlier releases defined these two methods in this class, so they stay. Both read `_modules`, which refreshes
+    # `.module`.
     named_children = torch.nn.Module.named_children
 
     def named_modules(self, *arguments: Any, **options: Any) -> Iterator[Any]:
-        """As torch's."""
+        """Works like ``torch.nn.Module.named_modules``."""
         found: Iterator[Any] = super().named_modules(*arguments, **options)
         return found
 
     @uncompiled
     def state_dict(self, *arguments: Any, **options: Any) -> Any:
-        """Returns torch's layout, with all that an exact resume needs. It may be called in a signal handler.
+        """Returns a state dict in torch's format that allows an exact resume. It is safe in a signal handler.
 
         Returns:
             "n_averaged", and the average in its own precision under names that begin with "module.".
@@ -228,7 +233,7 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
             return self._state_dict(arguments, options)
 
     def _state_dict(self, arguments: tuple[Any, ...], options: Mapping[str, Any]) -> Any:
-        """The training itself gets the tensors of `.module`, as from torch's class. Whoever runs beside it gets copies."""
+        """Returns the tensors of `.module` itself, as torch does. Other threads and signal handlers get copies."""
         engine, prefix = self._engine, options.get("prefix", arguments[1] if len(arguments) > 1 else "")
         is_beside = not engine.is_between_updates
         if not is_beside:
@@ -237,7 +242,8 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         shadow = temporary if temporary is not None else engine.averaged.stale() if is_beside else self.module
         precision = engine.options.precision
         is_read = is_beside or may_be_merged(shadow)
-        state = engine.state(with_values=is_read or precision == "f64" or (precision != "model" and _is_narrow(shadow)))
+        needs_values = is_read or precision == "f64" or (precision != "model" and _is_narrow(shadow))
+        state = engine.state(with_values=needs_values)
         children = self._modules
         try:
             self._adopt(temporary)
@@ -255,7 +261,9 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         }
         for name, canonical in canonical_names(state.values).items():
             own, value = layout.get(keys.get(canonical)), state.values[name]
-            if own is not None and own.shape == value.shape and (is_read or own.element_size() < value.element_size()):
+            if own is None or own.shape != value.shape:
+                continue
+            if is_read or own.element_size() < value.element_size():
                 layout[keys[canonical]] = value
         if not is_beside:
             self._show_count()
@@ -271,9 +279,10 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         """Loads a state of this class or of torch's, and resumes the run that saved it.
 
         Args:
-            state_dict: The state. The module's own ``load_state_dict()`` reads it, so older layouts of the model work as well.
-            strict: As torch's.
-            assign: As torch's.
+            state_dict: The state. The module's own ``load_state_dict()`` reads it, so older layouts of the model work
+                as well.
+            strict: As for ``torch.nn.Module.load_state_dict``.
+            assign: As for ``torch.nn.Module.load_state_dict``.
 
         Returns:
             The missing and the unexpected keys.
@@ -301,7 +310,8 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
             here = torch.nn.Module.state_dict(self)
             given = named_as_here(state_dict, here)
             given.pop(states.KEY, None)
-            if strict and given and given.keys().isdisjoint(here) and not _inside(given, ""):
+            is_foreign = strict and given and given.keys().isdisjoint(here) and not _inside(given, "")
+            if is_foreign:
                 raise foreign_state(type(self).__name__, "'module.*'", state_dict)
             self._loading = _inside(given, ""), extras
             try:
@@ -316,7 +326,7 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
             self._loading, self._is_strict, self.__dict__["_modules"] = None, False, self._children
 
     def __reduce_ex__(self, _protocol: Any) -> Any:
-        """A copy, and what is pickled, is torch's own class with the averaged module."""
+        """Makes copies and pickles instances of torch's own AveragedModel, with the averaged module."""
         _module_of(self)
         made, own = new_original(), vars(self)
         names = (
@@ -334,19 +344,23 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         if schedule is None or isinstance(schedule, str):
             made.avg_fn, made.multi_avg_fn = function_of(schedule or swa()), None
         if IS_OLD_TORCH and made.avg_fn is None:
-            del made.avg_fn  # that of the constructor cannot be pickled, and the constructor makes it again
+            del made.avg_fn  # The default avg_fn cannot be pickled. The constructor creates it again at unpickling.
         if swa_utils.AveragedModel is not Original:
-            return new_original, (), vars(made)  # a program has put another class in the place of torch's
-        # With protocol 2 or later an object could only be pickled as one of its own class.
+            # The program has patched swa_utils.AveragedModel, so pickle cannot refer to torch's class by name.
+            return new_original, (), vars(made)
+        # Use protocol 1, because later protocols refuse to pickle an object as an instance of another class.
         return (Original, (torch.nn.Module(),), vars(made)) if IS_OLD_TORCH else made.__reduce_ex__(1)
 
     def __setstate__(self, state: Any) -> None:
-        """Reads a pickle of torch's class, in a program that has put this class in its place. The object becomes one of torch's class."""
+        """Unpickles torch's AveragedModel in a program that has patched it with this class.
+
+        The result is torch's class.
+        """
         self.__class__ = Original  # type: ignore[assignment]
         Original.__setstate__(self, state)  # type: ignore[no-untyped-call]
 
     def _load_from_state_dict(self, state_dict: Any, prefix: str, local_metadata: Any, *others: Any) -> None:
-        """PyTorch calls this first when a module around this one loads a state."""
+        """Starts a load. PyTorch calls this first when a parent module loads a state."""
         if self._loading is None:
             self._adopt(self._engine.averaged.temporary())
             values = _inside(state_dict, prefix)
@@ -355,22 +369,23 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         self._errors = others[-1]
         if (module := self._modules["module"]) is not None:
             add_wrapper_parts(state_dict, module, f"{prefix}module")
-            for key in base_entries(module, _inside(state_dict, prefix)):  # a quantized base follows the model
+            # Skip quantized weights, for which the EMA always uses the model's.
+            for key in base_entries(module, _inside(state_dict, prefix)):
                 del state_dict[prefix + _MODULE + key]
             self._prefix = prefix + _MODULE
         super()._load_from_state_dict(state_dict, prefix, local_metadata, *others)
 
     def _end_loading(self, keys: Any) -> None:
-        """PyTorch calls this when load_state_dict() of this module has ended, or that of a module around it."""
+        """Sends the loaded values to the daemon. PyTorch calls this hook after this module or a parent was loaded."""
         (given, extras), self._loading = self._loading or ({}, None), None
         children, self.__dict__["_modules"] = self._modules, self._children
         if (module := dict.get(children, "module")) is not None:
             own = [key[len(self._prefix) :] for key in keys.missing_keys if key.startswith(self._prefix)]
             for key in base_entries(module, own):
                 keys.missing_keys.remove(self._prefix + key)
-        if self._errors or (
-            self._is_strict and (keys.missing_keys or keys.unexpected_keys)
-        ):  # PyTorch is going to raise
+        # PyTorch is about to raise, so discard what was loaded.
+        is_refused = self._errors or (self._is_strict and (keys.missing_keys or keys.unexpected_keys))
+        if is_refused:
             self._engine.averaged.discard_writes()
             self._show_count()
             return
@@ -385,7 +400,7 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         self._load(with_precision_of(precise, loaded), count, extras, is_loaded=True)
 
     def _adopt(self, temporary: torch.nn.Module | None) -> bool:
-        """Makes a temporary copy the child that PyTorch saves or loads, so that `.module` need not be made. The caller undoes that."""
+        """Replaces `.module` by a temporary copy for PyTorch to save or load. The caller must restore `_modules`."""
         if temporary is not None:
             self.__dict__["_modules"] = {**dict(dict.items(self._children)), "module": temporary}
         return temporary is not None
@@ -395,19 +410,22 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         is_strict: bool = True,
     ) -> None:  # fmt: skip
         state = states.with_extras(values, None, None, extras)
-        if count is not None and (
-            state.header is None or state.header.count.updates - state.header.count.uncounted != int(count)
-        ):
+        counted = None if state.header is None else state.header.count.updates - state.header.count.uncounted
+        if count is not None and counted != int(count):
             state = states.with_extras(values, int(count), None, extras if state.header is None else None)
-        # The `.module` of a sharded model has none of the model's hooks.
+        # The `.module` of a sharded model lacks the model's state_dict hooks, so the keys are plain attribute paths.
         state = dataclasses.replace(state, is_as_saved=False, is_strict=is_strict)
         self._engine.reconfigure(state=state, is_loaded=is_loaded)
         self._show_count()
 
     def _parts_of(self, model: torch.nn.Module, options: Options, setup: Setup) -> tuple[ModuleSource, Setup]:
-        """Has buffers averaged or copied, as use_buffers says: by a key of the schedule if it has one for that, else by rules."""
+        """Returns the source and the setup.
+
+        `use_buffers` becomes a schedule key if there is one, and otherwise rules.
+        """
         schedule, copies_buffers = setup.schedule.specification, False
-        if self._own is None and ("use_buffers=" not in schedule or self.use_buffers):
+        sets_use_buffers = self._own is None and ("use_buffers=" not in schedule or self.use_buffers)
+        if sets_use_buffers:
             try:
                 _library.schedule(with_key(schedule, "use_buffers=1").partition(";")[0])
             except ScheduleError:
@@ -425,33 +443,37 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         engine = self._engine
         engine.fence()
         spoiled = own.spoiled_by(model)
-        if spoiled:  # what the daemon would refuse must not get into the average here either
+        if spoiled:  # Keep non-finite weights out of the local average too, as the daemon would refuse them.
             engine.omit_update(RefusedError(f"'{spoiled}' of the model holds NaN or infinity"))
-        elif (not engine.is_pending or engine.prepare(model)) and engine.prepare(
-            own.module
-        ):  # the raw weights decide on a resume
+        elif self._prepare_own(own, model):
             is_skipped = False
             if self._own_generation != engine.generation and engine.counted:
                 engine.averaged.refreshed()
                 own.take(engine.averaged.tensors())
                 # The daemon skips updates until training has caught up.
                 is_skipped = engine.averaged.step > engine.updates
-            self._own_generation = -1  # after Ctrl-C the function may have averaged some tensors and not others
-            with torch.set_grad_enabled(
-                torch.is_grad_enabled()
-            ):  # Ctrl-C may keep the torch.no_grad() inside from ending
+            # Mark the local average as out of sync, because Ctrl-C may interrupt the function halfway.
+            self._own_generation = -1
+            # This restores the grad mode, because Ctrl-C may keep an inner torch.no_grad() from exiting.
+            with torch.set_grad_enabled(torch.is_grad_enabled()):
                 own.update(model, engine.counted)
-            if self.use_buffers and self._infinite:  # the function has made NaN of them
+            # Restore infinite buffers, such as masks, which the function has turned into NaN.
+            if self.use_buffers and self._infinite:
                 masks = [place for place in Places(unwrap(model)).places if name_of(place) in self._infinite]
                 Carrier().carry(None, masks, own.module)
             engine.update(own.module, metadata=engine.checksum(functools.partial(own.weights_at, model)))
             self._own_generation = -1 if is_skipped else engine.generation
 
+    def _prepare_own(self, own: OwnFunction, model: torch.nn.Module) -> bool:
+        """Prepares with the model first, because its raw weights decide whether a stored run is resumed."""
+        engine = self._engine
+        return (not engine.is_pending or engine.prepare(model)) and engine.prepare(own.module)
+
     def _show_count(self) -> None:
         self._counter.show(buffers_of(self)["n_averaged"], self._engine.counted)
 
     def _apply_assigned_count(self) -> None:
-        """If the script has set n_averaged, the average continues from that count. torchvision sets it to 0 during the warm-up."""
+        """Applies a value that the script has set in n_averaged. torchvision resets it to 0 during the warm-up."""
         engine = self._engine
         count = self._counter.assigned(buffers_of(self)["n_averaged"], may_wait=engine.is_pending)
         if count is None:
@@ -459,9 +481,8 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         if engine.is_pending and count:
             engine.attempt(lambda: engine.reconfigure(updates=count))
         elif count != engine.counted:
-            engine.attempt(
-                lambda: engine.restart_schedule(count, keeps_values=count > 0)
-            )  # with 0 the next update overwrites the average
+            # With a count of 0, the next update overwrites the average, so the values need not be kept.
+            engine.attempt(lambda: engine.restart_schedule(count, keeps_values=count > 0))
         self._show_count()
 
 
@@ -482,11 +503,11 @@ def _prepared(averaged: weakref.ref[AveragedModel], device: Any, module: torch.n
 
 
 def _inside(state: Mapping[str, Any], prefix: str) -> dict[str, Any]:
-    """The entries of `.module` in a state."""
+    """Returns the entries of `.module` in a state dict, without their prefix."""
     return {key[len(prefix + _MODULE) :]: value for key, value in state.items() if key.startswith(prefix + _MODULE)}
 
 
 def _is_narrow(module: torch.nn.Module) -> bool:
-    """Whether a module's tensors are too coarse for an average."""
+    """Whether the module has floating-point tensors of less than 32 bits, which would round the average."""
     tensors = (*parameters_in(module), *buffers_in(module))
     return any(tensor.is_floating_point() and tensor.element_size() < 4 for tensor in tensors)

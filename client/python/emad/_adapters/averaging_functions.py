@@ -13,7 +13,7 @@ from .. import _library
 
 IS_OLD_TORCH = not hasattr(swa_utils, "get_ema_avg_fn")  # PyTorch 1.13
 
-# Schedules that do what the functions of torch's factories do, with the same arithmetic: equal to the last bit on the CPU.
+# These schedules use the same arithmetic as torch's functions, so the results are bit-identical on the CPU.
 _TORCH_FACTORIES = {
     "get_ema_avg_fn": "averaged-model:form=mul-add,decay={decay!r}",
     "get_ema_multi_avg_fn": "averaged-model:decay={decay!r}",
@@ -23,10 +23,10 @@ _TORCH_FACTORIES = {
 
 
 def ema(decay: float = 0.999) -> str:
-    """Returns the schedule of an exponential moving average, as torch's ``get_ema_avg_fn(decay)`` makes it.
+    """Returns the schedule of an exponential moving average, like torch's ``get_ema_avg_fn(decay)``.
 
     Args:
-        decay: The part of the average that an update keeps.
+        decay: The fraction of the previous average that each update keeps.
 
     Raises:
         ValueError: The decay is not between 0 and 1.
@@ -42,7 +42,7 @@ def swa() -> str:
 
 
 def schedule_of(function: str | Callable[..., Any] | None) -> str | None:
-    """The schedule for an avg_fn: a specification, or that of what torch's factories have made; None for other functions."""
+    """Returns the schedule for an avg_fn that is a string or one of torch's functions, and None for a custom one."""
     if function is None:
         return swa()
     if isinstance(function, str):
@@ -54,13 +54,13 @@ def schedule_of(function: str | Callable[..., Any] | None) -> str | None:
     factory = getattr(function, "__qualname__", "").partition(".")[0]
     if getattr(function, "__module__", None) != "torch.optim.swa_utils" or factory not in _TORCH_FACTORIES:
         return None
-    # The closure is that of the function inside the decorators, such as torch.no_grad.
+    # Unwrap decorators such as torch.no_grad to reach the closure that holds the decay.
     closure = inspect.getclosurevars(inspect.unwrap(function)).nonlocals
     return _TORCH_FACTORIES[factory].format(decay=float(closure.get("decay", 0)))
 
 
 def function_of(schedule: str) -> Any:
-    """What torch's class averages with by such a schedule; where torch has no function for it, the schedule itself."""
+    """Returns the avg_fn with which torch's AveragedModel follows this schedule, or the schedule if there is none."""
     found = re.fullmatch(r"(swa)|averaged-model(?::decay=([^,]+))?", _library.schedule(schedule.partition(";")[0]))
     if found is None or ";" in schedule:
         return schedule
@@ -72,12 +72,12 @@ def function_of(schedule: str) -> Any:
 
 
 def ema_avg_fn(decay: float) -> Callable[..., Any]:
-    """What PyTorch 1.13 lacks. Pickles name it."""
+    """Replaces get_ema_avg_fn(), which PyTorch 1.13 lacks. Do not move or rename it, because pickles refer to it."""
     return lambda average, weight, _count: decay * average + (1 - decay) * weight
 
 
 class _Picklable:
-    """An averaging function that can be pickled, which torch's own cannot. Loading the pickle makes the function again."""
+    """Wraps one of torch's averaging functions, which cannot be pickled, so that unpickling creates it again."""
 
     def __init__(self, make: Callable[[float], Callable[..., Any]], decay: float) -> None:
         self._recipe, self._function = (make, (decay,)), make(decay)

@@ -1,4 +1,4 @@
-"""A count that an original keeps in a buffer, where scripts read it and set it."""
+"""Mirrors the update count in a buffer, such as `n_averaged`, which scripts read and may also set."""
 
 from __future__ import annotations
 
@@ -8,16 +8,17 @@ import torch
 
 
 def buffers_of(module: torch.nn.Module) -> dict[str, Any]:
-    """For each update: as an attribute, a buffer is only found after a failed look-up."""
+    """Returns the module's buffer dict. Using it in each update is faster than nn.Module's attribute lookup."""
     return module._buffers
 
 
 class Counter:
-    """Tells a value that the script has set from the one that the adapter has shown."""
+    """Writes a count into a buffer, and detects when the script has overwritten it."""
 
     def __init__(self) -> None:
         self.shown = 0
-        self._mark: tuple[Any, int | None] = (None, None)  # the buffer and its version, which inference tensors lack
+        # The buffer and its version after the last show(). Inference tensors have no version.
+        self._mark: tuple[Any, int | None] = (None, None)
 
     def show(self, buffer: torch.Tensor, count: int) -> None:
         if buffer.is_inference():
@@ -27,12 +28,14 @@ class Counter:
             self.shown, self._mark = count, (buffer.fill_(count), buffer._version)
 
     def assigned(self, buffer: torch.Tensor, may_wait: bool) -> int | None:
-        """What the script has put into the buffer since show(), if anything.
+        """Returns the value that the script has written into the buffer since show(), or None.
 
-        PyTorch does not count writes through `.data`. On a GPU they are only looked for if the caller may wait for the device.
+        Writes through `.data` do not change the version. On a GPU they are detected only with `may_wait`, because
+        reading the value synchronizes.
         """
         known, version = self._mark
-        if buffer is not known or (version is not None and buffer._version != version):
+        is_overwritten = buffer is not known or (version is not None and buffer._version != version)
+        if is_overwritten:
             return int(buffer)
         count = int(buffer) if may_wait or buffer.is_cpu else self.shown
         return None if count == self.shown else count

@@ -1,7 +1,8 @@
-"""EMAModel: diffusers' class of that name.
+"""A drop-in replacement for diffusers' EMAModel.
 
-Scripts often make it from a second copy of the model, before the optimizer, and make another one only to read a checkpoint. So it
-keeps its values in this process, as the original does, until the first step() shows which parameters are trained.
+Scripts often create it from a second copy of the model before the optimizer exists, and create another one just to read
+a checkpoint. So it keeps its values in this process, like the original, until the first step() shows which parameters
+are trained.
 """
 
 from __future__ import annotations
@@ -59,13 +60,16 @@ _SCALARS: dict[str, Any] = {
     "decay": _NUMBER, "min_decay": _NUMBER, "optimization_step": int, "update_after_step": int, "use_ema_warmup": bool,
     "inv_gamma": _NUMBER, "power": _NUMBER,
 }  # fmt: skip
-# For the objects that have no engine before their first step. It is kept outside of them, because they can be pickled.
+# Tracks forgotten updates for objects that have no engine yet. It is not an attribute, because these objects can be
+# pickled.
 _unregistered: weakref.WeakKeyDictionary[EMAModel, MissingUpdate] = weakref.WeakKeyDictionary()
 
 
 @takes_options
 class EMAModel(LateAdapter):
-    """Replaces diffusers' ``EMAModel``. In float32 the values are bit-exact on a CPU; states and directories load in both directions.
+    """Replaces diffusers' ``EMAModel``. Each class can load the other's states and directories.
+
+    In float32 the values are bit-exact on a CPU.
 
     ::
 
@@ -76,22 +80,25 @@ class EMAModel(LateAdapter):
 
     Args:
         parameters: The parameters, or those of a copy of the model. Frozen ones are copied, not averaged.
-        decay, min_decay, update_after_step, use_ema_warmup, inv_gamma, power: The schedule, as in the original. They may be assigned.
-        foreach: Rounds as the original does with this flag. The speed is the same.
+        decay, min_decay, update_after_step, use_ema_warmup, inv_gamma, power: The schedule, as in the original. They
+            may be assigned.
+        foreach: Whether to round as the original does with this flag. It does not affect the speed.
         model_cls, model_config: For ``save_pretrained``. They also give the tensors their names at the daemon.
-        module: The model, to name the tensors where ``model_cls`` is not given. Otherwise they are param.0, param.1, ...
-        **options: The keyword options below, and the original's deprecated ``max_value``, ``min_value`` and ``device``. With
-            ``optimizer`` or ``resume``, a run can be resumed by its name alone.
+        module: The model, to name the tensors where ``model_cls`` is not given. Otherwise they are param.0, param.1,
+            ...
+        **options: The keyword options below, and the original's deprecated ``max_value``, ``min_value`` and ``device``.
+            With ``optimizer`` or ``resume``, a run can be resumed by its name alone.
 
     Raises:
         emad.Error: As for ``ModelEMA``, here or in the first ``step()``.
     """
 
     __module__ = "emad.torch"
-    _module_name = "ParameterList"  # names a run that has neither name= nor model_cls=
+    _module_name = "ParameterList"  # The model's name in a generated run name, if `model_cls` is not given.
     _uncalled = ("get_decay",)
     _shadows: ShadowList
-    _lacks: Mapping[str, Any] | None = None  # pickles of earlier releases do not have it
+    # This class default serves pickles from earlier releases, which lack the attribute.
+    _lacks: Mapping[str, Any] | None = None
 
     def __init__(
         self,
@@ -109,7 +116,8 @@ class EMAModel(LateAdapter):
         module: torch.nn.Module | None = None,
         **options: Any,
     ) -> None:
-        if isinstance(parameters, torch.nn.Module):  # a deprecated form, which turns the warm-up on
+        # Passing a module is deprecated in diffusers, and turns the warm-up on.
+        if isinstance(parameters, torch.nn.Module):
             module, use_ema_warmup = parameters, True
         largest, smallest, _ = (options.pop(key, None) for key in ("max_value", "min_value", "device"))
         self.decay, self.min_decay = decay if largest is None else largest, min_decay if smallest is None else smallest
@@ -141,7 +149,7 @@ class EMAModel(LateAdapter):
     def from_pretrained(
         cls, path: str | os.PathLike[str], model_cls: Any, foreach: bool = False, **options: Any
     ) -> EMAModel:
-        """Reads a directory that this class or the original has saved. The daemon is not needed before the first ``step()``.
+        """Reads a directory that this class or the original has saved. It needs no daemon before the first ``step()``.
 
         Args:
             path: The directory.
@@ -184,7 +192,7 @@ class EMAModel(LateAdapter):
 
     @property
     def optimization_step(self) -> int:
-        """How often ``step()`` was called. It may be assigned."""
+        """The number of ``step()`` calls so far. It may be assigned."""
         return self._engine.read_count() if self._local is None else self._local.updates
 
     @optimization_step.setter
@@ -196,7 +204,10 @@ class EMAModel(LateAdapter):
 
     @property
     def shadow_params(self) -> list[torch.Tensor]:
-        """The EMA, in the order of the parameters. After the first step the list may be kept; what is written into it becomes the EMA."""
+        """The EMA, in the order of the parameters.
+
+        After the first step the list stays up to date, and writes to it change the EMA.
+        """
         if self._local is not None:
             self._notify_unregistered(MissingUpdate.on_copy)
             return self._local.values
@@ -214,7 +225,7 @@ class EMAModel(LateAdapter):
         """Returns the decay of a step.
 
         Args:
-            optimization_step: The count of steps with this one.
+            optimization_step: The number of steps including this one.
         """
         return self._decay_at(optimization_step)
 
@@ -227,18 +238,20 @@ class EMAModel(LateAdapter):
 
     @in_each_step
     def step(self, parameters: Parameters | torch.nn.Module) -> None:
-        """Averages the parameters' current values in. Call it after ``optimizer.step()``.
+        """Updates the EMA with the parameters' current values. Call it after ``optimizer.step()``.
 
         Args:
-            parameters: Those that are trained.
+            parameters: The parameters that are being trained.
 
         Raises:
-            emad.ManifestError: They are not as many as those of the EMA, or have other shapes.
+            emad.ManifestError: Their number or their shapes differ from the EMA's.
         """
         given = _list_of(parameters)
         self._warn_of_overrides()
-        before = self._trained  # its module must live until the engine has the next one
-        if self._local is not None or before is None or not before.fits(given, _specification(self)):
+        # This reference keeps the previous container module alive until the engine has the new one.
+        before = self._trained
+        has_changed = self._local is not None or before is None or not before.fits(given, _specification(self))
+        if has_changed:
             self._follow(given)
         assert self._trained is not None
         self._engine.update(self._trained.module)
@@ -248,7 +261,7 @@ class EMAModel(LateAdapter):
         """Copies the EMA into parameters.
 
         Args:
-            parameters: Those of the model, or of a copy of it.
+            parameters: The parameters of the model, or of a copy of it.
 
         Raises:
             emad.Error: The EMA cannot be read.
@@ -256,7 +269,7 @@ class EMAModel(LateAdapter):
         given = self._checked(list(parameters), "parameters")
         if self._local is None:
             with self._engine.modes_of(given).training():
-                # As with the original, autograd does not see the writes.
+                # Write through `.data`, as diffusers does, so that autograd does not see the writes.
                 self._engine.copy_to(self._module_of([one if is_unreadable(one) else one.data for one in given]))
         else:
             self._notify_unregistered(MissingUpdate.check)
@@ -266,15 +279,15 @@ class EMAModel(LateAdapter):
         """Keeps a copy of parameters on the CPU for ``restore()``.
 
         Args:
-            parameters: Those of the model.
+            parameters: The model's parameters.
         """
         self.temp_stored_params = stored_weights(parameters)
 
     def restore(self, parameters: Parameters) -> None:
-        """Copies what ``store()`` has kept into parameters.
+        """Copies the values that ``store()`` has saved back into parameters.
 
         Args:
-            parameters: Those of the model.
+            parameters: The model's parameters.
 
         Raises:
             RuntimeError: Nothing is stored.
@@ -288,13 +301,14 @@ class EMAModel(LateAdapter):
         """Does nothing: the EMA is in the daemon's memory, whatever device the parameters are on."""
 
     def pin_memory(self) -> None:
-        """Does nothing: emad pins the memory that it copies through."""
+        """Does nothing: emad pins its own staging buffers."""
 
     def state_dict(self) -> Any:
-        """Returns the original's layout, with all that an exact resume needs.
+        """Returns a state dict in diffusers' format that allows an exact resume.
 
         Returns:
-            Seven scalars, and "shadow_params" as a list of tensors on the CPU. "emad" has the further profiles, if there are any.
+            Seven scalars, and "shadow_params" as a list of tensors on the CPU. "emad" has the further profiles, if
+            there are any.
 
         Raises:
             emad.Error: The EMA cannot be read.
@@ -314,23 +328,26 @@ class EMAModel(LateAdapter):
         """Loads a state of this class or of the original, and resumes the run that saved it.
 
         Args:
-            state_dict: The state. What it does not have stays as it is.
+            state_dict: The state. Entries that it lacks keep their current values.
 
         Raises:
             ValueError: A scalar is invalid.
             emad.ManifestError: The state is of another class, or its tensors do not fit.
             emad.RefusedError: It holds NaN or infinity.
         """
-        if "num_updates" in state_dict or (state_dict and not state_dict.keys() & {*_SCALARS, "shadow_params"}):
+        is_foreign = "num_updates" in state_dict or (
+            state_dict and not state_dict.keys() & {*_SCALARS, "shadow_params"}
+        )
+        if is_foreign:
             raise foreign_state("EMAModel", "'optimization_step' and 'shadow_params'", state_dict)
         scalars = {key: state_dict.get(key, getattr(self, key)) for key in _SCALARS}
         for key, value in scalars.items():
-            if not isinstance(value, _SCALARS[key]) or (key == "decay" and not 0 <= value <= 1):
+            is_invalid = not isinstance(value, _SCALARS[key]) or (key == "decay" and not 0 <= value <= 1)
+            if is_invalid:
                 raise ValueError(f"Invalid {key}: {value!r}")
         values = state_dict.get("shadow_params")
-        if values is not None and not (
-            isinstance(values, list) and all(isinstance(value, torch.Tensor) for value in values)
-        ):
+        are_tensors = isinstance(values, list) and all(isinstance(value, torch.Tensor) for value in values)
+        if values is not None and not are_tensors:
             raise ValueError("shadow_params must be a list of tensors")
         state = self.state_dict() if values is None else state_dict
         local = _Local(
@@ -365,7 +382,10 @@ class EMAModel(LateAdapter):
         raise NoModelError("an EMAModel registers with the daemon at its first step(); call this after that")
 
     def _follow(self, parameters: Sequence[torch.Tensor]) -> None:
-        """Takes other parameters, another schedule or other frozen ones, and gives the daemon the values that are still here."""
+        """Registers the EMA, or adapts it to changed parameters or settings.
+
+        Then sends any local values to the daemon.
+        """
         before = self._trained
         is_same = before is not None and before.has(parameters)
         if not is_same:
@@ -377,7 +397,7 @@ class EMAModel(LateAdapter):
             module = before.module if is_same else self._module_of(parameters)
             trained = self._trained_of(module, parameters)
             if not self._engine.attempt(lambda: self._engine.reconfigure(self._schedule_of(trained))):
-                trained = before._replace(module=module, parameters=parameters)  # the next step tries again
+                trained = before._replace(module=module, parameters=parameters)  # The next step tries again.
             self._trained = trained
             if self._options.own_schedule and trained.specification != before.specification:
                 warn(
@@ -385,7 +405,8 @@ class EMAModel(LateAdapter):
                     UsageWarning,
                 )
         local = self._local
-        if local is not None and (local.is_loaded or self._engine.updates == 0 or not self._options.resume):
+        uses_local = local is not None and (local.is_loaded or self._engine.updates == 0 or not self._options.resume)
+        if local is not None and uses_local:
             self._engine.reconfigure(state=local.state(self._all_names()))
         self._local = None
 
@@ -394,13 +415,14 @@ class EMAModel(LateAdapter):
         setup = Setup(self._schedule_of(trained), ShadowStyle(lambda module: module.requires_grad_(False)))
         kind = getattr(self.model_cls, "__name__", self._module_name)
         engine = start_engine(trained.module, self, self._options, setup, kind, self._lacks)
-        options = dataclasses.replace(self._options, optimizer=None)  # it would keep the parameters alive
+        # Drop the optimizer, which would keep the parameters alive.
+        options = dataclasses.replace(self._options, optimizer=None)
         vars(self).update(_shadows=ShadowList(), _started=engine, _trained=trained, _options=options)
         for model in models_of(list(parameters)):
             call_when_freed(model, weakly(self._release))
 
     def _release(self) -> None:
-        """The script has freed the model, and the original would not keep its parameters alive."""
+        """Drops the references to the parameters when the script has freed the model, as diffusers keeps none."""
         self._trained = self._trained and self._trained._replace(module=ParameterList(), parameters=())
 
     def _trained_of(self, module: torch.nn.Module, parameters: Sequence[torch.Tensor]) -> _Trained:
@@ -435,11 +457,11 @@ class EMAModel(LateAdapter):
 
 
 class ParameterList(torch.nn.Module):
-    """A list of parameters as a module."""
+    """A container module for a list of parameters."""
 
 
 class _Local:
-    """The EMA while this process holds it."""
+    """The EMA's values and count before it is registered with the daemon."""
 
     def __init__(
         self, values: Parameters, updates: int, extras: Mapping[str, Any] | None = None, *, is_loaded: bool = False
@@ -449,7 +471,7 @@ class _Local:
 
     def state(self, names: Sequence[str]) -> states.State:
         state = states.with_extras(dict(zip(names, self.values)), self.updates, None, unwrapped_extras(self.extras))
-        # The state may have been saved with other names, but has the same order.
+        # The state may have been saved with other tensor names, so match its tensors by position.
         others = {
             key: values if values.keys() <= set(names) else dict(zip(names, values.values()))
             for key, values in state.others.items()
@@ -458,7 +480,7 @@ class _Local:
 
 
 class _Trained(NamedTuple):
-    """The parameters that step() got last, and how they are averaged."""
+    """The parameters of the latest step() call, and how they are averaged."""
 
     module: torch.nn.Module
     parameters: Sequence[torch.Tensor]
@@ -493,7 +515,7 @@ def _specification(ema: Any) -> str:
     return _formatted(settings, bool(ema.foreach))
 
 
-@functools.lru_cache(16)  # each step asks for it
+@functools.lru_cache(16)  # This is cached because it is called in every step.
 def _formatted(settings: tuple[float, ...], is_fused: bool) -> str:
     text = "diffusers:decay={!r},min_decay={!r},after={},warmup={},gamma={!r},power={!r},exact=1".format(*settings)
     return text + (",form=sub-fused" if is_fused else "")
@@ -509,7 +531,7 @@ def _list_of(parameters: Parameters | torch.nn.Module) -> list[torch.Tensor]:
 
 
 def _is_optimized(parameters: Sequence[torch.Tensor], optimizer: Any) -> bool:
-    """Whether an optimizer trains these very parameters, and not those of another copy of the model."""
+    """Whether the optimizer trains these parameters, rather than those of another copy of the model."""
     trained = set(map(id, trained_by(optimizers_of(optimizer))))
     return not trained.isdisjoint(map(id, parameters))
 
@@ -525,8 +547,9 @@ def _names_in(module: torch.nn.Module | None, parameters: Sequence[torch.Tensor]
 
 
 def _names_by_class(model_cls: Any, config: Any, shapes: Sequence[torch.Size]) -> list[str]:
-    """The names in a model of that class, if it has parameters of these shapes; else their positions."""
-    if model_cls is not None and config is not None and hasattr(torch.device, "__enter__"):
+    """Returns the parameter names of a `model_cls` model if its shapes match, and otherwise param.0, param.1, ..."""
+    can_build_on_meta = model_cls is not None and config is not None and hasattr(torch.device, "__enter__")
+    if can_build_on_meta:
         with torch.random.fork_rng(devices=[]), torch.device("meta"):
             named = dict(model_cls.from_config(config).named_parameters())
         if [parameter.shape for parameter in named.values()] == list(shapes):

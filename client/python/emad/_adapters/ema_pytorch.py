@@ -1,4 +1,4 @@
-"""EMA: ema_pytorch's class of that name."""
+"""A drop-in replacement for ema_pytorch's EMA."""
 
 from __future__ import annotations
 
@@ -61,8 +61,9 @@ class EMA(LateAdapter, torch.nn.Module):
         ema.update()
         images = ema.ema_model.sample()
 
-    ``ema_model`` takes memory only from its first use, and is then up to date whenever it is read. It is in ``state_dict()``, but not
-    in ``parameters()``. ``is_frozen`` may be assigned; assigning an argument of the schedule raises AttributeError.
+    ``ema_model`` takes memory only from its first use, and is then up to date whenever it is read. It is in
+    ``state_dict()``, but not in ``parameters()``. You may assign ``is_frozen``. Assigning an argument of the schedule
+    raises AttributeError.
 
     Args:
         model: The module that is trained. Pytrees are not supported.
@@ -71,13 +72,15 @@ class EMA(LateAdapter, torch.nn.Module):
         param_or_buffer_names_no_ema: Tensors that are copied instead of averaged.
         ignore_names, ignore_startswith_names: Tensors that keep the value which they have after ``update_after_step``.
         include_online_model: Whether the model is a child of this module, and in its state.
-        allow_different_devices, use_foreach, move_ema_to_online_device, coerce_dtype: Have no effect; the daemon needs none of them.
-        update_model_with_ema_every, update_model_with_ema_beta: Move the model to the EMA periodically, as in the original.
+        allow_different_devices, use_foreach, move_ema_to_online_device, coerce_dtype: Have no effect; the daemon needs
+            none of them.
+        update_model_with_ema_every, update_model_with_ema_beta: Move the model to the EMA periodically, as in the
+            original.
         forward_method_names: Methods of ``ema_model`` that this module offers, too.
         lazy_init_ema: Register at the first update, for models with lazy modules.
 
     Raises:
-        TypeError: The model is no ``torch.nn.Module``.
+        TypeError: The model is not a ``torch.nn.Module``.
         emad.Error: As for ``ModelEMA``.
     """
 
@@ -114,7 +117,7 @@ class EMA(LateAdapter, torch.nn.Module):
         **options: Any,
     ) -> None:
         torch.nn.Module.__init__(self)
-        unwrap(model)  # refuses what is no module
+        unwrap(model)  # This raises TypeError if the model is not a module.
         self._stages, model = model if is_stage_list(model) else None, as_module(model)
         self.beta, self.update_after_step, self.update_every = beta, update_after_step, update_every
         self.inv_gamma, self.power, self.min_value, self.is_frozen = inv_gamma, power, min_value, beta == 1
@@ -128,31 +131,33 @@ class EMA(LateAdapter, torch.nn.Module):
         self.online_model: Any = model if include_online_model else [model]
         self.register_buffer("initted", torch.tensor(False))
         self.register_buffer("step", torch.tensor(0))
-        # No other schedule needs the weights between two of the original's updates.
+        # Copy the weights only every `update_every` steps, unless another schedule needs the steps in between.
         every = {} if any(map(options.get, ("profiles", "schedule", "posthoc"))) else {"every": int(update_every)}
         self._options = options_of(self, {**every, **options})
-        self._held: dict[
-            str, torch.Tensor
-        ] = {}  # pushed instead of the tensors that are ignored, or copied at some updates only
-        self._unaveraged: dict[
-            str, tuple[list[str], bool]
-        ] = {}  # where each of those is in the model, and whether it is ignored
+        # Copies that are pushed instead of the model's ignored and no-EMA tensors, and refreshed only at certain
+        # updates.
+        self._held: dict[str, torch.Tensor] = {}
+        # For each tensor in `_held`, its attribute path in the model and whether it is ignored.
+        self._unaveraged: dict[str, tuple[list[str], bool]] = {}
         self._shadow = _Shadow()
-        self._loaded: _Loaded | None = None  # from _load_from_state_dict() until the model has been loaded, too
+        # The state that is being loaded. It is kept from _load_from_state_dict() until the online model has been loaded
+        # too.
+        self._loaded: _Loaded | None = None
         self._is_strict = False
         self._counter, self._flag, self._settings = Counter(), Counter(), self._assignable()
         self._counter.show(self.step, 0)
         self._flag.show(self.initted, False)
+        # The progress of update_model_with_ema(): the number of completed calls, the next tensor's index, and its new
+        # values.
         self._move: tuple[int, int, torch.Tensor | None] = (
             0,
             0,
             None,
-        )  # moves of the model so far, the next tensor, and its values
+        )
         self._register_state_dict_hook(EMA._add_to_state)  # type: ignore[no-untyped-call]
         self.register_load_state_dict_post_hook(EMA._finish_loading)  # type: ignore[no-untyped-call]
-        self._given = [
-            ema_model if ema_model is None or isinstance(ema_model, torch.nn.Module) else ema_model()
-        ]  # in a list, it is no child
+        # The list keeps nn.Module from registering `ema_model` as a submodule.
+        self._given = [ema_model if ema_model is None or isinstance(ema_model, torch.nn.Module) else ema_model()]
         self._is_lazy = lazy_init_ema
         if self._can_start():
             self.init_ema(self._given.pop())
@@ -189,7 +194,7 @@ class EMA(LateAdapter, torch.nn.Module):
 
     @property
     def ema_model(self) -> Any:
-        """The module with the EMA's weights. Values that are written into it become the EMA. None before a lazy start."""
+        """The module with the EMA's weights, or None before a lazy start. Writing into it changes the EMA."""
         return None if self._started is None and not self._can_start() else self._shadow.get(self._engine)
 
     @ema_model.setter
@@ -204,7 +209,7 @@ class EMA(LateAdapter, torch.nn.Module):
 
     @in_each_step
     def update(self) -> None:
-        """Counts a training step, and averages the model's weights in if it is this step's turn.
+        """Counts a training step, and updates the EMA with the model's weights if an update is due.
 
         Raises:
             emad.ManifestError: The model no longer has the EMA's tensors.
@@ -215,12 +220,14 @@ class EMA(LateAdapter, torch.nn.Module):
         self._warn_of_overrides()
         self._apply_changed_settings()
         is_reset = self._apply_assigned_count()
-        if engine.is_pending and not engine.prepare(self.model):  # the run may be resumed by its name, at another count
+        # Open the run before reading the count, because resuming a stored run changes it.
+        if engine.is_pending and not engine.prepare(self.model):
             return
         step, moves = engine.updates, self._move[0]
         fires = step % self.update_every == 0
         copies = step == 0 or is_reset or (fires and step <= self.update_after_step)
-        if copies or (fires and not self.is_frozen):
+        changes_ema = copies or (fires and not self.is_frozen)
+        if changes_ema:
             self._hold(ignored=copies)
 
         def conclude() -> None:
@@ -229,12 +236,9 @@ class EMA(LateAdapter, torch.nn.Module):
             if is_reset:
                 EMA.copy_params_from_model_to_ema(self)
             self._show_count()
-            if (
-                not copies
-                and self.update_model_with_ema_every
-                and step % self.update_model_with_ema_every == 0
-                and self._move[0] == moves
-            ):
+            interval = self.update_model_with_ema_every
+            is_model_update_due = not copies and interval and step % interval == 0
+            if is_model_update_due and self._move[0] == moves:
                 self.update_model_with_ema()
 
         try:
@@ -265,7 +269,7 @@ class EMA(LateAdapter, torch.nn.Module):
         """Swaps the EMA into the model for the with block, so that no ``ema_model`` is needed.
 
         Args:
-            profile: Another profile than the main one.
+            profile: The profile to swap in. The default is the main one.
 
         Returns:
             A context manager that yields the model.
@@ -274,10 +278,10 @@ class EMA(LateAdapter, torch.nn.Module):
 
     def copy_params_from_ema_to_model(self) -> None:
         """Copies the EMA's floating-point tensors into the model. Integer buffers stay, as with the original."""
-        self._engine.copy_to(self.model)  # which leaves the integers of the model that trains
+        self._engine.copy_to(self.model)  # copy_to() leaves the integer buffers of the trained model unchanged.
 
     def copy_params_from_model_to_ema(self) -> None:
-        """Makes the model's floating-point tensors the EMA."""
+        """Overwrites the EMA with the model's floating-point tensors."""
 
         def copy() -> None:
             for _, own, average in self._pairs():
@@ -309,7 +313,7 @@ class EMA(LateAdapter, torch.nn.Module):
         return self.ema_model(*arguments, **options)
 
     def eval(self) -> Any:
-        """Puts ``ema_model`` alone into evaluation mode and returns it, as the original does."""
+        """Puts only ``ema_model`` into evaluation mode and returns it, as the original does."""
         return self.ema_model.eval()
 
     def train(self, mode: bool = True) -> EMA:
@@ -326,7 +330,7 @@ class EMA(LateAdapter, torch.nn.Module):
         Args:
             state_dict: The state.
             strict: If False, tensors that the state lacks keep their EMA, and those that the model lacks are ignored.
-            assign: As torch's.
+            assign: As for ``torch.nn.Module.load_state_dict``.
 
         Returns:
             The missing and the unexpected keys.
@@ -361,7 +365,7 @@ class EMA(LateAdapter, torch.nn.Module):
                 f"{name} belongs to the schedule of '{self.name}': change it with `emactl profile set`"
             )
         if name == "ema_model":
-            object.__setattr__(self, name, value)  # torch.nn.Module would make it a child
+            object.__setattr__(self, name, value)  # Bypass nn.Module, which would register it as a submodule.
         else:
             super().__setattr__(name, value)
 
@@ -374,7 +378,7 @@ class EMA(LateAdapter, torch.nn.Module):
         return unwrap(self.model) is module
 
     def _can_start(self) -> bool:
-        """A model on the meta device has no values until it is materialized."""
+        """Whether the EMA can be registered now. It cannot while the model is lazy or on the meta device."""
         return not self._is_lazy and not any(parameter.is_meta for parameter in parameters_in(self.model))
 
     def _schedule(self) -> Schedule:
@@ -389,7 +393,7 @@ class EMA(LateAdapter, torch.nn.Module):
         return schedule_of(own or original, copying(copied, names))
 
     def _assignable(self) -> tuple[Any, ...]:
-        """What a script can change without __setattr__() refusing it."""
+        """Returns the settings that a script can still change: `is_frozen`, and the sizes of the name sets."""
         return bool(self.is_frozen), *map(
             len, (self.param_or_buffer_names_no_ema, self.ignore_names, self.ignore_startswith_names)
         )
@@ -405,7 +409,10 @@ class EMA(LateAdapter, torch.nn.Module):
             self.__dict__["_settings"] = settings
 
     def _apply_assigned_count(self) -> bool:
-        """Takes a `step` that the script has set. Returns whether it has cleared `initted`, so that the next update copies the model."""
+        """Applies a `step` that the script has set.
+
+        Returns whether the script has cleared `initted`, in which case the next update copies the model.
+        """
         engine, buffers = self._engine, buffers_of(self)
         may_wait = engine.is_pending
         count = self._counter.assigned(buffers["step"], may_wait)
@@ -420,7 +427,10 @@ class EMA(LateAdapter, torch.nn.Module):
         self._counter.show(buffers["step"], count)
 
     def _move_model(self, pairs: Sequence[tuple[str, torch.Tensor, torch.Tensor]], decay: float, number: int) -> None:
-        """Continues where Ctrl-C has stopped it, because no tensor may move twice."""
+        """Interpolates the model towards the EMA.
+
+        After Ctrl-C it continues where it stopped, so no tensor moves twice.
+        """
         while self._move[0] < number:
             _, index, values = self._move
             if index == len(pairs):
@@ -442,13 +452,16 @@ class EMA(LateAdapter, torch.nn.Module):
         return self._is_ignored(name) or name in self.param_or_buffer_names_no_ema
 
     def _hold(self, ignored: bool) -> None:
-        """Takes the model's values of the copied tensors, and perhaps of the ignored ones. The average of a constant is that constant."""
+        """Refreshes the copies of the no-EMA tensors from the model, and with `ignored` those of the ignored tensors.
+
+        Pushing the same copy repeatedly keeps the tensor's EMA constant.
+        """
         for name, (path, is_ignored) in self._unaveraged.items():
             if ignored or not is_ignored:
                 self._keep(name, attribute_at(unwrap(self.model), path))
 
     def _keep(self, name: str, tensor: Any) -> None:
-        """In place where possible, so that the engine need not look up the tensor's memory again."""
+        """Stores a copy of the tensor, in place if possible, so that the engine need not look up its address again."""
         value, held = as_real(tensor).detach(), self._held.get(name)
         if held is None or (held.shape, held.dtype, held.device) != (value.shape, value.dtype, value.device):
             with torch.inference_mode(False):
@@ -462,11 +475,14 @@ class EMA(LateAdapter, torch.nn.Module):
         return ((name, own, average) for (name, own), (_, average) in zip(_floats(self.model), _floats(self.ema_model)))
 
     def _prefix(self) -> str:
-        """What stands before the EMA's names in a state. The original's copy has the model's wrappers."""
+        """Returns the prefix of the EMA's keys in a state dict. As in ema_pytorch, it includes the model's wrappers."""
         return "ema_model." + ("" if is_fabric(self.model) else self._paths()[0])
 
     def _paths(self) -> list[str]:
-        """What the model's wrappers put before the names of its layers. That of Fabric has the model twice."""
+        """Returns the prefixes that the model's wrappers add to its keys.
+
+        Fabric's wrapper has two paths to the model.
+        """
         inner, layers = unwrap(self.model), self.model.named_modules(remove_duplicate=False)
         return [f"{path}." if path else "" for path, module in layers if module is inner]
 
@@ -477,9 +493,9 @@ class EMA(LateAdapter, torch.nn.Module):
         is_reset = engine.is_between_updates and self._apply_assigned_count()
         state = engine.state()
         values, count = engine.as_saved(state), state.updates or 0
-        if engine.is_between_updates and not is_reset:  # the run may have been resumed by its name
+        if engine.is_between_updates and not is_reset:  # Refresh the count, because a stored run may have been resumed.
             self._show_count()
-        # Copies, because the buffers go on counting while the values do not change.
+        # Save copies, because the buffers keep counting after the EMA's values were read.
         layout[prefix + "initted"], layout[prefix + "step"] = (
             self.initted.new_tensor(count > 0 and not is_reset),
             self.step.new_tensor(count),
@@ -487,7 +503,8 @@ class EMA(LateAdapter, torch.nn.Module):
         layout.update((prefix_of_ema + name, value) for name, value in values.items())
         for name, version in getattr(values, "_metadata", {}).items():
             getattr(layout, "_metadata", {})[(prefix_of_ema + name).rstrip(".")] = version
-        if engine.topology.plan is not None and state.others:  # distributed checkpoints drop the metadata
+        # Use a key, because distributed checkpoints drop `_metadata`.
+        if engine.topology.plan is not None and state.others:
             layout[prefix + states.KEY] = states.extras_of(state)
         elif hasattr(layout, "_metadata"):
             attach(layout, states.extras_of(state), values.values(), prefix[:-1])
@@ -502,17 +519,14 @@ class EMA(LateAdapter, torch.nn.Module):
         *rest: Any,
     ) -> None:
         start, online = f"{prefix}ema_model.", f"{prefix}online_model."
-        if is_fabric(self.model):  # it saves the model's own names, but as a child it loads them with its parts
+        # Fabric's wrapper saves keys without its prefixes, but needs them when it is loaded as a submodule.
+        if is_fabric(self.model):
             weights = {key[len(online) :]: state.pop(key) for key in list(state) if key.startswith(online)}
             state.update((online + path + name, value) for path in self._paths() for name, value in weights.items())
         keys = [key for key in state if key.startswith(start)]
         values = OrderedDict((without_fabric(key[len(start) :]), state.pop(key)) for key in keys)
-        if (
-            not prefix
-            and not values
-            and state
-            and not any(key in ("step", "initted") or key.startswith("online_model.") for key in state)
-        ):
+        lacks_ema = not prefix and not values and state
+        if lacks_ema and not any(key in ("step", "initted") or key.startswith("online_model.") for key in state):
             raise foreign_state("EMA", "'initted', 'step' and 'ema_model.*'", state)
         extras = state.pop(prefix + states.KEY, None) or metadata.get(states.KEY)
         extras = attached(metadata, values.values()) if extras and "fingerprint" in extras else unwrapped_extras(extras)
@@ -527,12 +541,14 @@ class EMA(LateAdapter, torch.nn.Module):
                 [name for name in values if canonical_name(name) not in own],
             )
             optional = {*base_entries(unwrap(self.model), [*lacking, *surplus]), *self._dropped(lacking)}
-            if self._engine.topology.plan is not None:  # see Engine.fit_template()
+            # A sharded state may lack the layers' extra state. See Engine.fit_template().
+            if self._engine.topology.plan is not None:
                 optional.update(filter(is_extra, lacking))
             lacking, surplus = ([name for name in names if name not in optional] for names in (lacking, surplus))
             missing += [prefix + self._prefix() + name for name in lacking]
             rest[0].extend(start + name for name in surplus)
-            if lacking and values and not self._is_strict:
+            keeps_missing = lacking and values and not self._is_strict
+            if keeps_missing:
                 if not prefix:
                     check_overlap(given, own)
                 kept = self._engine.as_saved(self._engine.state())
@@ -544,7 +560,7 @@ class EMA(LateAdapter, torch.nn.Module):
         )
 
     def _dropped(self, names: Sequence[str]) -> list[str]:
-        """Those of these entries that the schedule keeps out of the EMA's own states."""
+        """Returns those of `names` that the schedule drops, and that the EMA's state dicts therefore lack."""
         dropped = self._engine.dropped() if names else ()
         return [name for name in names if canonical_name(name) in dropped]
 
@@ -558,7 +574,8 @@ class EMA(LateAdapter, torch.nn.Module):
                 self._show_count()
                 return
             try:
-                engine.reconfigure(state=state)  # the model's own load_state_dict() may accept further names
+                # Try all keys first, because the model's own load_state_dict() may accept unexpected ones.
+                engine.reconfigure(state=state)
             except ManifestError:
                 if not loaded.surplus:
                     raise
@@ -578,24 +595,24 @@ class _Loaded(NamedTuple):
 
     state: states.State
     surplus: list[str]
-    """The names in it that the model does not have."""
+    """The keys in the state that the model does not have."""
     errors: list[str]
-    """PyTorch's list, which grows until the model has been loaded."""
+    """PyTorch's list of error messages, to which it appends until the whole model has been loaded."""
 
 
 class _Shadow:
-    """``ema_model``, which is made at its first use, and what has been done to it before."""
+    """Creates ``ema_model`` at its first use, and replays the calls such as train() and to() that came before."""
 
     def __init__(self) -> None:
         self._module: torch.nn.Module | None = None
         self._changes: dict[object, Callable[[torch.nn.Module], Any]] = {}
 
     def prepare(self, module: torch.nn.Module) -> torch.nn.Module:
-        """The engine calls this with each copy that it takes."""
+        """Applies the pending changes to a new copy of the model, and freezes it. The engine calls this."""
         for change in self._changes.values():
             change(module)
         self._changes.clear()
-        for parameter in parameters_in(module):  # a scripted module has no requires_grad_()
+        for parameter in parameters_in(module):  # A ScriptModule has no requires_grad_().
             parameter.requires_grad_(False)
         return module
 
@@ -607,19 +624,20 @@ class _Shadow:
         return self._module
 
     def change(self, change: Callable[[torch.nn.Module], Any], kind: object) -> None:
-        """Changes the module now, or when it is made. A later change of the same kind replaces an earlier one."""
+        """Applies a change now, or when the module is created. A pending change replaces an earlier one of its kind."""
         if self._module is None:
             self._changes[kind] = change
         else:
             change(self._module)
 
     def take(self, module: torch.nn.Module) -> None:
-        """The user's own module is as the user wants it."""
+        """Uses the user's own module as it is, and discards the pending changes."""
         self._changes.clear()
         self._module = module
 
 
 def _floats(module: torch.nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
-    """The tensors that the original averages."""
+    """Yields the tensors that ema_pytorch averages: the floating-point and complex ones."""
     tensors = (*named_parameters_in(module), *named_buffers_in(module))
-    return (one for one in tensors if (one[1].is_floating_point() or one[1].is_complex()) and not is_unreadable(one[1]))
+    floats = (one for one in tensors if one[1].is_floating_point() or one[1].is_complex())
+    return (one for one in floats if not is_unreadable(one[1]))

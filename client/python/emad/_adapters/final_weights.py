@@ -1,4 +1,4 @@
-"""The end of a training, when the model has got the EMA for good and other hooks may still save checkpoints."""
+"""Keeps the raw weights for checkpoints that are saved after the EMA was copied into the model."""
 
 from __future__ import annotations
 
@@ -15,13 +15,14 @@ from .for_callbacks import CallbackEMA
 
 
 class FinalWeights:
-    """Keeps the raw weights of a model in host memory, and lends them back to it.
+    """Keeps a model's raw weights in CPU memory, and can put them back temporarily.
 
-    This is no swap that is undone at the end, because what the hooks do to the EMA's weights, such as pruning, stays.
+    Unlike a swap, it leaves the EMA in the model at the end, including what other hooks have done to it, such as
+    pruning.
     """
 
     def __init__(self, ema: CallbackEMA, model: torch.nn.Module, keeps_raw: bool) -> None:
-        """Must be made before the model gets the EMA. keeps_raw: False on a rank that saves none of the weights."""
+        """Call this before the EMA is copied into the model. `keeps_raw` is False on ranks that save no weights."""
         self._model, self._names, self._modes = model, set(ema.averaged_names), ema.modes_of(model)
         self._raw: dict[str, torch.Tensor] = {}
         self._is_paused = False
@@ -32,7 +33,10 @@ class FinalWeights:
 
     @contextlib.contextmanager
     def paused(self) -> Iterator[None]:
-        """The model has its raw weights inside the with block, and what the block writes goes into those."""
+        """Puts the raw weights into the model for the with block.
+
+        Changes made in the block apply to the raw weights.
+        """
         if self._is_paused:
             yield
             return
@@ -56,7 +60,7 @@ class FinalWeights:
                 swap.restore()
 
     def _tensors(self) -> dict[str, torch.Tensor]:
-        """What this rank has of the averaged tensors."""
+        """Returns this rank's shards of the averaged tensors."""
         held = held_of(Places(unwrap(self._model)))
         tensors = {name: one.own() for name, one in held.items() if name in self._names and one.boxes}
         return {name: own.detach() for name, own in tensors.items() if not is_fixed(own)}

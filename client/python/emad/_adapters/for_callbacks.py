@@ -1,4 +1,4 @@
-"""The EMA that the callbacks keep."""
+"""The EMA class that the Lightning and Transformers callbacks use."""
 
 from __future__ import annotations
 
@@ -32,18 +32,19 @@ from .model_ema import ModelEMA
 
 
 class CallbackEMA(ModelEMA):
-    """Has the latest integer buffers, as Lightning's WeightAveraging does, and can follow a model that changes."""
+    """A ModelEMA that copies integer buffers, like Lightning's WeightAveraging, and supports models that change."""
 
     _trainable_only = False
 
     def __init__(self, model: torch.nn.Module, **options: Any) -> None:
         super().__init__(model, **options)
-        self._unlisted = ()  # the callbacks load a checkpoint by the keys that it has
+        # Save all tensors as ordinary keys, because the callbacks load whichever keys a checkpoint has.
+        self._unlisted = ()
         self._options, self._registered = options, _Tensors(model, self._trainable_only)
 
     @property
     def score_feed(self) -> ScoreFeed:
-        """What new_scores() has returned, for a checkpoint."""
+        """Tracks the scores that new_scores() has returned, so that a checkpoint can save them."""
         return self._engine.score_feed
 
     @property
@@ -52,7 +53,7 @@ class CallbackEMA(ModelEMA):
 
     @property
     def auto_every(self) -> int | None:
-        """What every="auto" has chosen, for a successor. None: it has not chosen, or the user has given a value."""
+        """The interval that every="auto" has chosen. It is None before that, or if the user has given an interval."""
         return self._engine.every.chosen if self._options.get("every", "auto") == "auto" else None
 
     @auto_every.setter
@@ -60,14 +61,14 @@ class CallbackEMA(ModelEMA):
         self._engine.every.load(chosen)
 
     def modes_of(self, model: torch.nn.Module) -> Modes:
-        """The modes in which the model's layers take the EMA's values."""
+        """Returns a helper that puts the model's layers into their training-time modes to write EMA values."""
         return self._engine.modes_of(model)
 
     def extras(self, is_saved: bool, with_values: bool = False) -> dict[str, Any]:
-        """What a checkpoint needs beside the main profile's values: counts, the run's identity, and the further profiles.
+        """Returns what a checkpoint needs besides the main profile: the counts, the run's ids and the other profiles.
 
-        All ranks of a sharded model call it. is_saved: this rank writes the checkpoint; the others get nothing.
-        with_values: adds the main profile in its own precision, as "values".
+        All ranks of a sharded model must call it. Only the rank with `is_saved`, which writes the checkpoint, gets a
+        result. `with_values` adds the main profile in full precision under the key "values".
         """
         if not (is_saved or self.is_sharded):
             return {}
@@ -79,13 +80,15 @@ class CallbackEMA(ModelEMA):
         return extras if is_saved else {}
 
     def in_place_of(self, raw: Mapping[str, Any], model: torch.nn.Module, is_gathered: bool) -> dict[str, torch.Tensor]:
-        """The EMA of a sharded model in the names and dtypes of a state that a framework has made of the raw weights. All ranks call it."""
+        """Returns the EMA of a sharded model with the keys and dtypes of `raw`. All ranks must call it.
+
+        `raw` is the state dict that the framework has made of the model's own weights.
+        """
         keys, found = {name: key for key, name in canonical_names(raw).items()}, {}
         held = held_of(Places(model)) if raw and has_own_way_in_fsdp(model) else {}
         for name, value in by_canonical_names(self.state_dict()["ema"]).items():
-            if (
-                not is_extra(name) and type(local_of(value) if is_dtensor(value) else value) is torch.Tensor
-            ):  # others are not averaged
+            # Extra state and tensor subclasses, such as quantized weights, are not averaged.
+            if not is_extra(name) and type(local_of(value) if is_dtensor(value) else value) is torch.Tensor:
                 value = whole_of(value) if is_gathered and is_dtensor(value) else value
                 if name in held:
                     found[held[name].name] = value if value.is_complex() else value.to(held[name].dtype)
@@ -101,16 +104,20 @@ class CallbackEMA(ModelEMA):
         return found
 
     def resume(self, values: Mapping[str, Any], updates: int | None, extras: Mapping[str, Any] | None) -> None:
-        """Resumes the run that saved a checkpoint. Those of earlier releases and of other libraries have no extras."""
+        """Resumes the run that saved a checkpoint.
+
+        `extras` is None if an earlier release or another library saved it.
+        """
         state = states.with_extras((extras or {}).get("values", values), updates, None, extras)
-        # Without values the EMA is to start from the model's.
+        # An empty state is allowed, and makes the EMA start from the model's weights.
         state = dataclasses.replace(state, is_as_saved="values" not in (extras or {}), is_strict=bool(state.values))
         self._engine.reconfigure(state=state)
 
     def following(self, model: torch.nn.Module, optimizer: Any) -> CallbackEMA:
-        """Returns this EMA, or its successor if the model has other tensors by now, as after pruning.
+        """Returns this EMA, or a new one that replaces it if the model's tensors have changed, as after pruning.
 
-        All ranks call it before each update, so that they notice a change at the same step: making the successor is a collective.
+        All ranks must call it before each update. Creating the new EMA is a collective, so they must detect the change
+        at the same step.
         """
         changed = self._registered.changed_in(model)
         if not changed:
@@ -120,7 +127,7 @@ class CallbackEMA(ModelEMA):
             "another shape start from their current values; the others keep their EMA.",
             ModelWarning,
         )
-        # The successor takes the name once it is registered. If its constructor raises, this EMA stays as it is.
+        # The new EMA takes over the name once it is registered. If its constructor raises, this EMA is unchanged.
         successor = type(self)(
             model,
             **{**self._options, "name": self.name, "optimizer": optimizer, "resume": "adapt", "updates": self.updates},
@@ -146,7 +153,7 @@ class CallbackEMA(ModelEMA):
 
 
 def callback_options(given: Mapping[str, Any], further: Mapping[str, Any]) -> dict[str, Any]:
-    """The arguments of a callback's EMA. In a configuration file None stands for the default."""
+    """Returns the arguments for a callback's EMA. Those that are None, as in a config file, get their default."""
     options = {key: value for key, value in given.items() if value is not None}
     options.update((key, number(options[key], key)) for key in ("decay", "tau") if key in options)
     return {**further, **options, "name": name_of(given["name"])}
@@ -160,8 +167,11 @@ class _Tensors:
         self.shapes = self._walk(model)
 
     def changed_in(self, model: torch.nn.Module) -> list[str]:
-        """The tensors that are new, gone or of another shape. The model is walked only if a quick look finds a difference."""
-        if self._places.module is unwrap(model) and self._places.are_current() and self._looks() == self._seen:
+        """Returns the tensors that were added, removed or reshaped. It walks the model only if a quick check fails."""
+        is_unchanged = (
+            self._places.module is unwrap(model) and self._places.are_current() and self._signatures() == self._seen
+        )
+        if is_unchanged:
             return []
         return sorted({name for name, _ in self._walk(model).items() ^ self.shapes.items()})
 
@@ -170,10 +180,10 @@ class _Tensors:
         if self._trainable_only:
             averaged.places = [place for place in averaged.places if not place.is_buffer and place.raw().requires_grad]
         shapes = {name: held.shape for name, held in held_of(averaged).items()}
-        self._seen = self._looks()
+        self._seen = self._signatures()
         return shapes
 
-    def _looks(self) -> list[Any]:
+    def _signatures(self) -> list[Any]:
         return [
             None if tensor is None else (tensor.shape, tensor.requires_grad)
             for tensor in map(Place.found, self._places.places)

@@ -1,4 +1,4 @@
-"""Which metrics of a validation the callbacks store as scores, and which direction is better for each."""
+"""Chooses which validation metrics the callbacks store as scores, and whether lower is better for each."""
 
 from __future__ import annotations
 
@@ -20,23 +20,25 @@ _COUNTER = re.compile(
     r"(^|_)(num|n|count|total|seen|tokens|samples|examples|batches|steps?|iters?|iterations?|lr|learning_rate|flops?|flos|mem|memory"
     r"|len|length|size|time)(_|$)|^((current|trainer)_)?epoch$"
 )
-_UNIT = re.compile(r"[(\[][^()\[\]]*[)\]]$")  # as in "train_speed(s/sample)"
-_NAME_COUNT_MAX = 32  # of a run's scores; the daemon refuses further names
-_DIAGNOSTICS = frozenset(["eval_entropy"])  # TRL logs how sure the model is, for which neither direction is better
+_UNIT = re.compile(r"[(\[][^()\[\]]*[)\]]$")  # Matches a unit at the end of a name, as in "train_speed(s/sample)".
+_NAME_COUNT_MAX = 32  # The daemon stores at most this many metric names per run.
+_DIAGNOSTICS = frozenset(["eval_entropy"])  # TRL logs the model's entropy, for which neither direction is better.
 
 
 def is_counter(name: str) -> bool:
-    """Whether a metric counts or times something, and so says nothing about the weights."""
+    """Whether a metric is a count or a timing, and so says nothing about the model's quality."""
     words = re.sub(r"[^a-z0-9]+", "_", re.sub(r"(?<=[a-z])(?=[A-Z])", "_", name).lower()).strip("_")
     without_unit = _UNIT.sub("", name)
     if without_unit != name and is_counter(without_unit):
         return True
-    # "total_loss" and "bits_per_token" have a word of a well-known metric.
-    return bool(_TIMING.search(words) or (_COUNTER.search(words) and _scores.guess(name) == EMAD_SCORE_BY_NAME))
+    if _TIMING.search(words):
+        return True
+    # Names such as "total_loss" and "bits_per_token" are not counters, because they contain a well-known metric.
+    return bool(_COUNTER.search(words) and _scores.guess(name) == EMAD_SCORE_BY_NAME)
 
 
 class MetricChoice:
-    """The callbacks' options metrics= and lower=. prefix: what the framework puts before names, which users may leave out."""
+    """Applies the callbacks' options `metrics` and `lower`. Users may omit the framework's `prefix` from names."""
 
     def __init__(self, metrics: str | Iterable[str] | None, lower: _scores.Lower, prefix: str = "") -> None:
         if not isinstance(lower, (bool, Mapping, type(None))):
@@ -52,38 +54,39 @@ class MetricChoice:
     def choose(
         self, metrics: Mapping[str, Value], monitored: Mapping[str, bool]
     ) -> tuple[dict[str, Value], dict[str, bool]]:
-        """The metrics to store, and for those whose direction is known whether lower is better.
+        """Returns the metrics to store, and for each with a known direction whether lower is better.
 
-        monitored: the same for the metrics by which the framework chooses checkpoints or stops.
+        `monitored` has that direction for the metrics that the framework uses for checkpointing or early stopping.
         """
         chosen, lower = {}, {}
-        # A run has room for only so many names, and those that come first get it.
+        # Handle monitored metrics first, because a run stores only a limited number of names.
         for name in sorted(metrics, key=lambda name: monitored.keys().isdisjoint(self._spellings(name))):
             spellings = self._spellings(name)
             self._offered[name] = None
             self._unseen.difference_update(spellings)
             sources = (self._lower, monitored) if isinstance(self._lower, Mapping) else (monitored,)
-            said = [source[key] for source in sources for key in spellings if key in source]
+            directions = [source[key] for source in sources for key in spellings if key in source]
             if self._wanted is None:
-                is_chosen = bool(said) or not (is_counter(name) or name in _DIAGNOSTICS)
+                is_chosen = bool(directions) or not (is_counter(name) or name in _DIAGNOSTICS)
             else:
                 is_chosen = any(key in self._wanted for key in spellings)
             if is_chosen and self._take_place(name, monitored):
                 chosen[name] = metrics[name]
-            if isinstance(self._lower, bool) or said:
-                lower[name] = self._lower if isinstance(self._lower, bool) else bool(said[0])
+            if isinstance(self._lower, bool) or directions:
+                lower[name] = self._lower if isinstance(self._lower, bool) else bool(directions[0])
         return chosen, lower
 
     def _spellings(self, name: str) -> tuple[str, str]:
         return name, name.removeprefix(self._prefix)
 
     def _take_place(self, name: str, monitored: Mapping[str, bool]) -> bool:
-        """Whether a metric may be stored. The last places are kept for monitored ones that have not been logged yet."""
+        """Returns whether a metric fits within the limit. Room is reserved for monitored metrics not yet logged."""
         if name in self._stored:
             return True
         awaited = monitored.keys() - {key for one in (name, *self._stored) for key in self._spellings(one)}
         is_monitored = not monitored.keys().isdisjoint(self._spellings(name))
-        if is_monitored or not awaited or len(self._stored) + len(awaited) < _NAME_COUNT_MAX:
+        has_room = is_monitored or not awaited or len(self._stored) + len(awaited) < _NAME_COUNT_MAX
+        if has_room:
             self._stored.add(name)
             return True
         if self._limit_warning.take():

@@ -1,4 +1,4 @@
-"""ModelEMA: the class of that name in YOLOv5 and YOLOv7."""
+"""A drop-in replacement for the ModelEMA of YOLOv5 and YOLOv7."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ from .warm_up import DECAY, TAU, Default, WarmUpCheck
 
 
 class _Decay(float):
-    """A decay that is also the function which .decay is in the original."""
+    """A float that is also callable, because `.decay` is a function of the update count in YOLO's class."""
 
     def __new__(cls, decay: float, *_: Any) -> _Decay:  # noqa: PYI034  # typing.Self needs Python 3.11
         return super().__new__(cls, decay)
@@ -54,7 +54,7 @@ class _Decay(float):
 
 
 def _warns_of_third(construct: Any) -> Any:
-    """Warns of a third positional argument, which means one thing here and in YOLOv7, and another one elsewhere."""
+    """Wraps the constructor to warn of a third positional argument: `updates` here and in YOLOv7, `tau` in YOLOv5."""
 
     @functools.wraps(construct)
     def call(self: Any, *arguments: Any, **options: Any) -> None:
@@ -81,22 +81,25 @@ class ModelEMA(ModuleAverage):
         with ema.average_parameters(model):
             validate(model)
 
-    The EMA starts as a copy of the state. The n-th update makes ``v*d + (1-d)*m`` of each floating-point value, with
-    ``d = decay * (1 - exp(-n / tau))``. Integers stay as they were at the start. Models of Ultralytics are averaged as by its own class.
+    The EMA starts as a copy of the state. The n-th update sets each floating-point value to ``v*d + (1-d)*m``, with ``d
+    = decay * (1 - exp(-n / tau))``. Integers keep their initial values. Ultralytics models are averaged as by
+    Ultralytics' own class.
 
-    Once training has begun, ``update()`` and ``optimizer.step()`` raise only for mistakes in their arguments. If the daemon fails there
-    is one warning, and averaging resumes when it can. Reading the EMA raises an ``emad.Error`` meanwhile.
+    Once training has begun, ``update()`` and ``optimizer.step()`` raise only for mistakes in their arguments. If the
+    daemon fails there is one warning, and averaging resumes when it can. Reading the EMA raises an ``emad.Error``
+    meanwhile.
 
     Args:
         model: A module, or the list of this rank's pipeline stages.
             It may be wrapped in DataParallel, DistributedDataParallel, torch.compile or by Lightning Fabric.
             Under DDP rank 0 averages and the others read.
-            Of a sharded model (FSDP, FSDP2, tensor parallel, ZeRO-3) each rank pushes its shard, and all read together.
+            With a sharded model (FSDP, FSDP2, tensor parallel, ZeRO-3) each rank pushes its shard, and all read
+            together.
         decay: The largest decay.
         updates: How many updates there have been already.
         tau: The length of the warm-up, in updates. The default suits runs of 20,000 updates or more.
-            If it has kept the EMA far shorter than ``decay`` and the run allow, a message names the ``tau`` that fits:
-            if ``decay`` is given a warning at ``save()`` or ``score()``, and otherwise a line of the log at the end.
+            If the default keeps the EMA far shorter than ``decay`` and the run allow, emad suggests a ``tau``. It warns
+            at ``save()`` or ``score()`` if ``decay`` is given, and otherwise logs a line at the end.
         optimizer: See below.
         name: See below.
 
@@ -110,7 +113,7 @@ class ModelEMA(ModuleAverage):
     _uncalled = ("decay",)
     tau = Fixed()
     enabled = True
-    """False: update() does nothing, as with Ultralytics' class."""
+    """If False, update() does nothing, as with Ultralytics' class."""
 
     @_warns_of_third
     def __init__(
@@ -130,11 +133,13 @@ class ModelEMA(ModuleAverage):
         source.holder = weakref.ref(self)
         style = ShadowStyle(functools.partial(_prepared, self._attributes))
         self._engine = Engine(source, given, self._setup_of(Setup(self._schedule_of(unwrap(model), given), style)))
-        # Distributed checkpoints are loaded by their keys, and earlier releases saved none for a frozen teacher.
+        # Keep a frozen teacher out of the state dict's keys. Earlier releases saved none for it, and distributed
+        # checkpoints need matching keys.
         self._unlisted = source.unlisted
         self._warm_up = WarmUpCheck(self, self.name, self._decay, self.tau, has_decay=not isinstance(decay, Default))
         has_default_tau = isinstance(tau, Default) and given.own_schedule is None
-        if not (has_default_tau and self._decay < 1 and self._engine.topology.is_first):
+        checks_warm_up = has_default_tau and self._decay < 1 and self._engine.topology.is_first
+        if not checks_warm_up:
             self._warm_up.cancel()
 
     @in_each_step
@@ -146,13 +151,13 @@ class ModelEMA(ModuleAverage):
         metadata: Mapping[str, Any] | None = None,
         weight: float = 1,
     ) -> None:
-        """Averages the model's current weights in. Call it after ``optimizer.step()``.
+        """Updates the EMA with the model's current weights. Call it after ``optimizer.step()``.
 
         Args:
             model: The model, with or without its wrappers.
-            loss: For the guard ``loss_max``.
-            metadata: JSON values that stay with this version.
-            weight: How many updates it counts as, such as the tokens of the batch. All ranks must give the same.
+            loss: The training loss, which the guard ``loss_max`` checks.
+            metadata: JSON values to store with this version.
+            weight: How many updates this one counts as, such as the tokens in the batch. It must be equal on all ranks.
 
         Raises:
             emad.ManifestError: The model no longer has the EMA's tensors.
@@ -189,7 +194,10 @@ class ModelEMA(ModuleAverage):
 
     @property
     def updates(self) -> int:
-        """The count of updates. YOLO's way to resume works: ``ema.ema.load_state_dict(...)``, then ``ema.updates = n``."""
+        """The number of updates.
+
+        YOLO's resume code works: ``ema.ema.load_state_dict(...)``, then ``ema.updates = n``.
+        """
         return self._engine.read_count()
 
     @updates.setter
@@ -200,8 +208,9 @@ class ModelEMA(ModuleAverage):
     def ema(self) -> torch.nn.Module:
         """A copy of the model without its wrappers that has the EMA's values, in eval mode.
 
-        It may be kept: it has the latest values whenever it is called or read, and what is written into it becomes the EMA. Of a sharded
-        model it has DTensors, and all ranks call it. With FSDP1 and ZeRO-3 use ``average_parameters()`` instead.
+        You may keep the module: it has the latest values whenever it is called or read, and what is written into it
+        becomes the EMA. For a sharded model it has DTensors, and all ranks must call it. With FSDP1 and ZeRO-3 use
+        ``average_parameters()`` instead.
         """
         return self._engine.averaged.refreshed()
 
@@ -212,7 +221,7 @@ class ModelEMA(ModuleAverage):
     def update_attr(
         self, model: torch.nn.Module, include: Iterable[str] = (), exclude: Iterable[str] = ("process_group", "reducer")
     ) -> None:
-        """Copies plain attributes of the model (names, nc, stride, ...) to ``.ema``, and those that are JSON to the daemon.
+        """Copies the model's plain attributes (names, nc, stride, ...) to ``.ema``, and JSON values to the daemon.
 
         Args:
             model: The model, with or without its wrappers.
@@ -220,12 +229,11 @@ class ModelEMA(ModuleAverage):
             exclude: Attributes not to copy.
         """
         included, excluded = set(include), {*exclude, "training", "train", "eval"}
-        found = attributes_of(model, included)
-        found = {
-            key: value
-            for key, value in found.items()
-            if (key in included or not included) and key[:1] != "_" and key not in excluded
-        }
+
+        def is_wanted(key: str) -> bool:
+            return (key in included or not included) and key[:1] != "_" and key not in excluded
+
+        found = {key: value for key, value in attributes_of(model, included).items() if is_wanted(key)}
         self._attributes.update(found)
         if self._engine.averaged.existing is not None:
             for key, value in found.items():
@@ -234,7 +242,7 @@ class ModelEMA(ModuleAverage):
         self._engine.set_attributes({key: value for key, value in plain.items() if value is not None})
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns all that an exact resume needs. It may be called in a signal handler.
+        """Returns a state dict that allows an exact resume. It is safe in a signal handler.
 
         Returns:
             "ema" has the values in their own precision, and "updates" the count. If updates had fractional weights,
@@ -282,7 +290,7 @@ class ModelEMA(ModuleAverage):
         if not self._unlisted or any(canonical_name(key).startswith(self._unlisted) for key in values):
             return False
         never_had_one = state.header is not None and metadata_of(values) and not metadata_of(values, UNLISTED)
-        return not never_had_one  # earlier releases did not average it
+        return not never_had_one  # Earlier releases did not average the teacher, so their states have lost nothing.
 
     def _source_of(self, model: torch.nn.Module, options: Options) -> ModuleSource:
         return ModuleSource(model, type(self).__name__, options, skips_teacher=True)
@@ -293,7 +301,7 @@ class ModelEMA(ModuleAverage):
     def _schedule_of(self, module: torch.nn.Module, options: Options) -> Schedule:
         own, yolo = options.own_schedule, f"yolo:decay={self._decay!r},tau={self.tau!r}"
         if own is None:
-            # Earlier releases did not look at the model.
+            # Earlier releases never chose the fused form, so a stored run with the plain one is accepted too.
             return Schedule(f"{yolo},form=fused", (yolo,), True) if rounds_fused(module) else Schedule(yolo, (), True)
         pairs = _library.schedule(own.partition(";")[0]).partition(":")[2].split(",")
         given = {"decay": (self._decay, DECAY), "tau": (self.tau, TAU)}

@@ -1,4 +1,4 @@
-"""ModelEmaV3: timm's class of that name."""
+"""A drop-in replacement for timm's ModelEmaV3."""
 
 from __future__ import annotations
 
@@ -32,8 +32,8 @@ class ModelEmaV3(AveragedModel):
         model_ema.update(model, step=num_updates)
         validate(model_ema.module)
 
-    In a distributed job all ranks make one before the model is wrapped, and rank 0 averages. To resume, load a state, or load the
-    checkpoint into ``.module`` as with the original, and continue with the next step.
+    In a distributed job, all ranks create it before the model is wrapped, and rank 0 averages. To resume, load a state,
+    or load the checkpoint into ``.module`` as with the original, and continue with the next step.
 
     Args:
         model: As for ``ModelEMA``.
@@ -43,12 +43,12 @@ class ModelEmaV3(AveragedModel):
         use_warmup: Whether the decay rises with the step.
         warmup_gamma: The warm-up's scale, in steps.
         warmup_power: The warm-up's exponent.
-        device: Where ``.module`` is.
-        dtype: That of ``.module``.
+        device: The device of ``.module``.
+        dtype: The dtype of ``.module``.
         stochastic_rounding: Has no effect, because the EMA is kept in float32.
         stochastic_rounding_seed: Has no effect.
         foreach: Has no effect.
-        exclude_buffers: Whether buffers are the model's latest instead of averages.
+        exclude_buffers: Whether buffers are copied from the model instead of averaged.
 
     Raises:
         emad.Error: As for ``ModelEMA``.
@@ -88,7 +88,7 @@ class ModelEmaV3(AveragedModel):
         self.use_warmup, self.warmup_gamma, self.warmup_power = use_warmup, warmup_gamma, warmup_power
         self.exclude_buffers, self.device, self.dtype, self.foreach = exclude_buffers, device, dtype, foreach
         super().__init__(model, device, self._with_steps, **options)
-        self._non_persistent_buffers_set.add("n_averaged")  # the original's state has no such entry
+        self._non_persistent_buffers_set.add("n_averaged")  # timm's state dict has no such key.
 
     def get_decay(self, step: int | None = None) -> float:
         """Returns the decay at a step.
@@ -110,12 +110,12 @@ class ModelEmaV3(AveragedModel):
 
     @in_each_step
     def update(self, model: torch.nn.Module, step: int | None = None) -> None:
-        """Averages the model's current weights in. Call it after ``optimizer.step()``.
+        """Updates the EMA with the model's current weights. Call it after ``optimizer.step()``.
 
         Args:
             model: The model, with or without its wrappers.
-            step: The count of steps with this one; 0 counts as 1. If it skips ahead to another decay, that update takes longer.
-                Without it the decay is constant from the first call on.
+            step: The number of steps including this one; 0 counts as 1. An update that skips ahead to another decay
+                takes longer. Without ``step`` the decay is constant from the first call on.
 
         Raises:
             emad.ManifestError: The model no longer has the EMA's tensors.
@@ -127,22 +127,27 @@ class ModelEmaV3(AveragedModel):
         has_own_schedule = engine.options.own_schedule is not None
         is_other = not has_own_schedule and step != following and self._decay_at(step) != self._decay_at(following)
         schedule = updates = None
-        # A loaded state may start a new run, which would not inherit the stored run's schedule without steps.
+        # Set the schedule explicitly at the first update. A loaded state may start a new run, which would not inherit
+        # the stored run's constant decay.
         is_undecided = engine.is_pending or (step is None and not self._is_counting)
-        if is_other or (is_undecided and not has_own_schedule):
+        sets_schedule = is_other or (is_undecided and not has_own_schedule)
+        if sets_schedule:
             schedule = Schedule(self._without_steps if step is None else self._with_steps)
-        if (step is not None and not self._is_counting) or (is_other and not (engine.is_pending and step is None)):
+        sets_count = (step is not None and not self._is_counting) or (
+            is_other and not (engine.is_pending and step is None)
+        )
+        if sets_count:
             updates = engine.updates if step is None else max(step, 1) - 1
         if (schedule, updates) != (None, None) and not engine.attempt(
             lambda: engine.reconfigure(schedule, updates=updates)
         ):
             engine.omit_update()
-            return  # the next update tries again
-        self.__dict__["_is_counting"] = True  # torch.nn.Module's __setattr__() is slow
+            return  # The next update tries again.
+        self.__dict__["_is_counting"] = True  # Bypass nn.Module's __setattr__(), which is slow.
         self.update_parameters(model)
 
     def set(self, model: torch.nn.Module) -> None:
-        """Makes the model's weights the EMA.
+        """Overwrites the EMA with the model's weights.
 
         Args:
             model: The model, with or without its wrappers.
@@ -157,11 +162,11 @@ class ModelEmaV3(AveragedModel):
 
         def converted(module: torch.nn.Module) -> torch.nn.Module:
             module.to(dtype=dtype)
-            module.eval()  # a subclass may return nothing
+            module.eval()  # Do not chain this call, because a subclass's eval() may return None.
             return prepare(module)
 
         style = ShadowStyle(converted, device=setup.style.device)
-        # The job before may have called update() without steps.
+        # Also accept a stored run with a constant decay, as the previous job may have called update() without `step`.
         schedule = setup.schedule if options.own_schedule else Schedule(self._with_steps, (self._without_steps,))
         source = ModuleSource(
             model, type(self).__name__, options, is_copied=lambda place: excludes_buffers and place.is_buffer

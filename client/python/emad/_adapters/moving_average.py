@@ -1,4 +1,4 @@
-"""ExponentialMovingAverage: torch_ema's class of that name."""
+"""A drop-in replacement for torch_ema's ExponentialMovingAverage."""
 
 from __future__ import annotations
 
@@ -54,10 +54,12 @@ class ExponentialMovingAverage(Adapter):
             validate(model)
 
     Args:
-        parameters: Those to average. They are referred to weakly, unless they are sharded or ``weights=`` is given.
+        parameters: The parameters to average. The EMA holds weak references to them, unless they are sharded or
+            ``weights=`` is given.
         decay: The largest decay.
         use_num_updates: Whether the decay of the n-th update is at most ``(1 + n) / (10 + n)``.
-        module: Whose parameters they are. The daemon then has them by their names instead of as param.0, param.1, ...
+        module: The module that owns the parameters. The daemon then stores them under their names instead of as
+            param.0, param.1, ...
 
     Raises:
         emad.Error: As for ``ModelEMA``.
@@ -76,9 +78,8 @@ class ExponentialMovingAverage(Adapter):
     ) -> None:
         self._decay, self._counts = _checked(decay), bool(use_num_updates)
         self._collected: list[torch.Tensor] | None = None
-        self._swapped: Sequence[
-            torch.Tensor
-        ] = ()  # the parameters inside average_parameters(), until store() is called
+        # The swapped parameters inside average_parameters(), until store() is called.
+        self._swapped: Sequence[torch.Tensor] = ()
         self._shadows = ShadowList()
         given, chosen = options_of(self, options), _list_of(parameters)
         self._names = _names_of(chosen, module)
@@ -86,11 +87,12 @@ class ExponentialMovingAverage(Adapter):
         self._parameters = source = ParameterSource(
             chosen, self._names, kind, type(self).__name__, are_named=module is not None
         )
-        # Shards and master weights are known by a module's names, so such parameters get a module of their own.
+        # Sharding and master weights need a module, so such parameters are put into a container module.
         is_held = given.group is not None or given.weights is not None or any(map(is_dtensor, chosen))
         self._holder = self._holder_of(chosen) if is_held else None
         self._held = chosen if is_held else []
-        self._stages = unwrap(module) if is_held and is_stage_list(module) else None  # nobody else holds that module
+        # Keep the module that joins the pipeline stages alive, because it has no other owner.
+        self._stages = unwrap(module) if is_held and is_stage_list(module) else None
         self._module = weakref.ref(unwrap(module)) if is_held and module is not None else None
         with source.holding(chosen):
             held = source if self._holder is None else ModuleSource(self._holder, type(self).__name__, given)
@@ -111,7 +113,7 @@ class ExponentialMovingAverage(Adapter):
 
     @property
     def num_updates(self) -> int | None:
-        """The count of updates; None without ``use_num_updates``. The EMA continues from a count that is assigned."""
+        """The number of updates, or None without ``use_num_updates``. Assign it to continue from another count."""
         return self._engine.read_count() if self._counts else None
 
     @num_updates.setter
@@ -122,7 +124,7 @@ class ExponentialMovingAverage(Adapter):
 
     @property
     def shadow_params(self) -> list[torch.Tensor]:
-        """The averages, in the order of the parameters. They are up to date whenever they are taken from the list."""
+        """The averaged parameters, in the constructor's order. They are refreshed whenever the list is accessed."""
         return self._shadows.of(self._engine, self._names)
 
     @shadow_params.setter
@@ -133,7 +135,7 @@ class ExponentialMovingAverage(Adapter):
 
     @property
     def collected_params(self) -> list[torch.Tensor] | None:
-        """What ``restore()`` would write: the copy that ``store()`` has made, and inside ``average_parameters()`` the raw weights."""
+        """The values that ``restore()`` would write: the copy from ``store()``, or the raw weights during a swap."""
         return [_raw_copy(parameter) for parameter in self._swapped] or self._collected
 
     @collected_params.setter
@@ -142,16 +144,19 @@ class ExponentialMovingAverage(Adapter):
 
     @in_each_step
     def update(self, parameters: Parameters = None) -> None:
-        """Averages the parameters' current values in. Call it after ``optimizer.step()``.
+        """Updates the EMA with the parameters' current values. Call it after ``optimizer.step()``.
 
         Args:
-            parameters: By default those that the constructor got.
+            parameters: The parameters to average. The default is those that were passed to the constructor.
 
         Raises:
-            ValueError: They are not as many as before, or no longer exist.
+            ValueError: The number of parameters has changed, or they no longer exist.
         """
         chosen = self._chosen(parameters)
-        if self._holder is not None and parameters is not None and not all(map(operator.is_, chosen, self._held)):
+        needs_new_holder = (
+            self._holder is not None and parameters is not None and not all(map(operator.is_, chosen, self._held))
+        )
+        if needs_new_holder:
             self._holder, self._held = self._holder_of(chosen), chosen
         with self._parameters.holding(chosen):
             self._engine.update(self._holder)
@@ -160,7 +165,7 @@ class ExponentialMovingAverage(Adapter):
         """Copies the averages into the parameters.
 
         Args:
-            parameters: By default those that the constructor got.
+            parameters: The parameters to overwrite. The default is those that were passed to the constructor.
         """
         self._engine.copy_to(self._target(parameters))
 
@@ -168,15 +173,15 @@ class ExponentialMovingAverage(Adapter):
         """Keeps a copy of the parameters on the CPU for ``restore()``.
 
         Args:
-            parameters: By default those that the constructor got.
+            parameters: The parameters to save. The default is those that were passed to the constructor.
         """
         self.collected_params = stored_weights(self._chosen(parameters))
 
     def restore(self, parameters: Parameters = None) -> None:
-        """Copies what ``store()`` has kept into the parameters.
+        """Copies the values that ``store()`` has saved back into the parameters.
 
         Args:
-            parameters: By default those that the constructor got.
+            parameters: The parameters to overwrite. The default is those that were passed to the constructor.
 
         Raises:
             RuntimeError: Nothing was stored.
@@ -190,10 +195,10 @@ class ExponentialMovingAverage(Adapter):
         write_weights(chosen, stored)
 
     def average_parameters(self, parameters: Parameters = None) -> AbstractContextManager[Any]:
-        """Swaps the averages into the parameters for the with block. Their own values come back whatever happens.
+        """Swaps the averages into the parameters for the with block. Their own values are always restored.
 
         Args:
-            parameters: By default those that the constructor got.
+            parameters: The parameters to swap. The default is those that were passed to the constructor.
 
         Returns:
             A context manager.
@@ -209,11 +214,11 @@ class ExponentialMovingAverage(Adapter):
         )
 
     def to(self, device: Any = None, dtype: torch.dtype | None = None) -> None:
-        """Moves or converts ``shadow_params``, and converts what ``store()`` has kept. The EMA itself stays in the daemon.
+        """Moves or casts ``shadow_params``, and casts the copy from ``store()``. The EMA stays in the daemon.
 
         Args:
-            device: Where to.
-            dtype: For floating-point tensors.
+            device: The device to move to.
+            dtype: The dtype for floating-point tensors.
         """
         self._shadows = ShadowList()
         self._engine.averaged.convert(device_of(device), dtype)
@@ -221,10 +226,11 @@ class ExponentialMovingAverage(Adapter):
             self._collected = [one.to(dtype=dtype if one.is_floating_point() else None) for one in self._collected]
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns torch_ema's layout, with all that an exact resume needs. It may be called in a signal handler.
+        """Returns a state dict in torch_ema's format that allows an exact resume. It is safe in a signal handler.
 
         Returns:
-            "decay", "num_updates", "shadow_params" and "collected_params". "emad" has the further profiles, if there are any.
+            "decay", "num_updates", "shadow_params" and "collected_params". "emad" has the further profiles, if there
+            are any.
         """
         state = self._engine.state()
         shadows = [
@@ -252,7 +258,7 @@ class ExponentialMovingAverage(Adapter):
             raise foreign_state("ExponentialMovingAverage", "'decay', 'num_updates' and 'shadow_params'", state_dict)
         decay, count = _checked(state_dict["decay"]), state_dict["num_updates"]
         shadows = self._as_many(state_dict["shadow_params"], "shadows in the state")
-        # Parameters that no longer exist are stood in for by the EMA.
+        # Use the EMA's tensors as shape references for parameters that have been freed.
         chosen = [
             self.shadow_params[index] if one is None else one for index, one in enumerate(self._parameters.alive())
         ]
@@ -265,7 +271,7 @@ class ExponentialMovingAverage(Adapter):
                 for one, like in zip(stored, chosen)
             ]
         extras = states.stored(state_dict, state_dict, shadows)
-        if extras is not None:  # the state may have been saved with other names
+        if extras is not None:  # The state may have been saved with other tensor names.
             extras = {
                 **extras,
                 "profiles": {key: self._renamed(values) for key, values in extras.get("profiles", {}).items()},
@@ -295,7 +301,7 @@ class ExponentialMovingAverage(Adapter):
         return holder
 
     def _reshard(self) -> None:
-        """After a forward pass FSDP2 keeps gathered copies of some weights, which would outlive a swap."""
+        """Frees the all-gathered weights that FSDP2 keeps after a forward pass, which a swap would not update."""
         module = self._module() if self._module is not None else None
         if module is not None:
             reshard(module)
@@ -331,7 +337,7 @@ def _schedule_of(decay: float, counts: bool) -> str:
 
 
 def _raw_copy(parameter: torch.Tensor) -> torch.Tensor:
-    """A copy on the CPU of what a parameter had before it was swapped."""
+    """Returns a CPU copy of the values that a parameter had before it was swapped."""
     if is_unreadable(parameter):
         return parameter.detach()
     made = to_cpu(parameter, copy=True)

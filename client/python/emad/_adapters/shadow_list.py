@@ -1,4 +1,4 @@
-"""`shadow_params` of torch_ema and diffusers."""
+"""Implements the attribute `shadow_params` of torch_ema and diffusers."""
 
 from __future__ import annotations
 
@@ -11,13 +11,15 @@ from .._models.live import Tensors
 
 
 class ShadowList:
-    """The list is kept until the EMA changes, because scripts read `ema.shadow_params[i]` for each parameter."""
+    """Caches the list until the EMA changes, because scripts read `ema.shadow_params[i]` for each parameter."""
 
     def __init__(self) -> None:
         self._kept: tuple[tuple[int, int], list[torch.Tensor]] | None = None
 
     def of(self, engine: Engine, names: Sequence[str]) -> list[torch.Tensor]:
-        if self._kept is None or self._kept[0] != (engine.updates, engine.generation) or not engine.averaged.is_current:
+        is_same_version = self._kept is not None and self._kept[0] == (engine.updates, engine.generation)
+        is_valid = is_same_version and engine.averaged.is_current
+        if self._kept is None or not is_valid:
             engine.averaged.refreshed()
             tensors = engine.averaged.tensors()
             listed = Tensors([tensors[name] for name in names], engine.averaged.wake)

@@ -1,4 +1,4 @@
-"""Says that an EMA has hardly averaged, because the script has left `tau` at its default."""
+"""Warns if ModelEMA's default `tau` makes the warm-up so long that the EMA has hardly averaged anything."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _log = logging.getLogger("emad")
 
 
 class Default(float):
-    """The default of an argument, which can be told from the same number in a script."""
+    """A float that marks an argument's default, to distinguish it from the same value passed explicitly."""
 
     def __repr__(self) -> str:
         return f"{self:g}"
@@ -24,38 +24,42 @@ DECAY, TAU = Default(0.9999), Default(2000)
 
 
 class WarmUpCheck:
-    """Speaks once: when the EMA is saved or scored, or else when it is closed or collected, or the program ends."""
+    """Reports a warm-up that is too long, at most once: at save() or score(), or else when the EMA or program ends."""
 
     def __init__(self, ema: object, name: str, decay: float, tau: float, *, has_decay: bool) -> None:
-        """has_decay: the script has chosen the decay, so it expects that length."""
+        """`has_decay` means that the script has passed `decay`, and so expects the corresponding averaging length."""
         self._name, self._decay, self._tau, self._has_decay = name, decay, tau, has_decay
         self.updates = 0
         """The count after the latest update. It stays 0 in a script that only reads the EMA."""
         self._finalizer = weakref.finalize(ema, self._check)
 
     def on_result(self) -> None:
-        """The script has saved or scored the EMA. A notebook never comes to an end, so it must learn of it now."""
-        if self._has_decay and self._finalizer.alive and self._is_too_short():
+        """Called after save() or score(). It warns now, because a notebook may never exit."""
+        warns_now = self._has_decay and self._finalizer.alive and self._is_too_short()
+        if warns_now:
             self.cancel()
             self._report()
 
     def finish(self) -> None:
-        """The run has ended."""
+        """Runs the check now, because the EMA is being closed."""
         self._finalizer()
 
     def cancel(self) -> None:
-        """The run continues elsewhere."""
+        """Turns the check off."""
         self._finalizer.detach()
 
     def _check(self) -> None:
-        # A run that an exception has cut short says nothing about the length that was planned.
-        if sys.exc_info()[0] is not None or (program_ends() and hasattr(sys, "last_value") and not hasattr(sys, "ps1")):
+        # Skip the check if an exception has ended the run, because it was probably meant to be longer.
+        has_crashed = sys.exc_info()[0] is not None or (
+            program_ends() and hasattr(sys, "last_value") and not hasattr(sys, "ps1")
+        )
+        if has_crashed:
             return
         if self._is_too_short():
             self._report()
 
     def _lengths(self) -> tuple[float, float]:
-        """Over how many updates the EMA is to average, and over how many it does by now."""
+        """Returns the number of updates that the EMA should average over, and the number that it currently does."""
         return 1 / (1 - self._decay), 1 / (1 - self._decay * (1 - math.exp(-self.updates / self._tau)))
 
     def _is_too_short(self) -> bool:
@@ -82,5 +86,8 @@ class WarmUpCheck:
 
 
 def _fitting_tau(length: float, updates: int) -> int:
-    """The tau with which the EMA ends at nine tenths of its length. It stays below half the run, or it would keep the untrained weights."""
+    """Returns the tau with which the EMA reaches 90% of its averaging length by the end of the run.
+
+    That length is limited to half the run, because a longer EMA would still contain the untrained weights.
+    """
     return round(float(f"{updates / math.log(min(10 * length, updates / 2)):.2g}"))

@@ -1,4 +1,4 @@
-"""What EMA and EMAModel share: an engine that may start after the constructor, and states of the release in which they wrapped ModelEMA."""
+"""Code that EMA and EMAModel share: starting the engine late, and reading states of an older release."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from .adapter import Adapter
 
 
 class LateAdapter(Adapter):
-    """An adapter that has no engine until its original would know which tensors it averages."""
+    """An adapter that starts its engine only once it knows which tensors to average."""
 
     _started: Engine | None = None
 
@@ -53,12 +53,12 @@ class LateAdapter(Adapter):
         )
 
     def _start(self) -> Engine:
-        """Starts the engine because a method needs it, or raises."""
+        """Starts the engine for a method that needs it. Raises if it cannot be started yet."""
         raise NotImplementedError
 
 
 def schedule_of(specification: str, copied: Selection) -> Schedule:
-    """Both originals average every floating-point tensor that they do not copy."""
+    """Returns a schedule that averages every floating-point tensor except `copied`, as ema_pytorch and diffusers do."""
     return Schedule(with_rules(specification, [*copied.rules, "average=*"]), marked=frozenset(copied.marked))
 
 
@@ -66,9 +66,9 @@ def start_engine(
     model: torch.nn.Module, adapter: Adapter, options: Options, setup: Setup, kind: str | None = None,
     lacks: Mapping[str, Any] | None = None,
 ) -> Engine:  # fmt: skip
-    """Starts an engine whose main profile has the setup's schedule, by whichever option the user has given one.
+    """Starts an engine whose main profile uses the schedule in `setup`, which overrides the options.
 
-    kind: what the model is called in a made-up name, if not by its class. lacks: as WeightSource.lacks.
+    `kind` names the model in a generated run name, instead of its class. For `lacks`, see WeightSource.lacks.
     """
     profiles = {name: one for name, one in (options.profiles or {}).items() if name != options.profile}
     options = dataclasses.replace(options, schedule=setup.schedule.specification, profiles=profiles)
@@ -78,7 +78,7 @@ def start_engine(
 
 
 def unwrapped_extras(extras: Mapping[str, Any] | None) -> Mapping[str, Any] | None:
-    """The extras of a state. An earlier release has stored a ModelEMA's whole state, but for the values, in their place."""
+    """Returns emad's extras from a state. An earlier release nested them in a ModelEMA's state, so unwrap that."""
     if extras is None or "entries" not in extras:
         return extras
     found: Mapping[str, Any] | None = extras["entries"].get(states.KEY) or (extras["metadata"] or {}).get("", {}).get(

@@ -1,7 +1,7 @@
 """The engine under the classes of emad.torch (../_adapters/).
 
     engine      wires the parts below, each of which uses only those that follow it; setup.py chooses them
-    shadow      the EMA as a module that users may keep, read and write; the adapters use shadow_access.py
+    shadow      the EMA as a copy of the model, which users may keep, read and write; the adapters use shadow_access.py
     resume/     decides whether a stored run is resumed when the job starts or loads a state
     reader      waits for updates, and reads, saves and scores the EMA
     pusher      counts updates and sends the weights to the daemon
@@ -14,5 +14,5 @@ options.py defines the keyword options of all classes and callbacks, and state.p
 
 import os
 
-# Pickles of an earlier release name modules that were in this package.
+# Old pickles refer to modules that used to be in this package, so those must stay importable from here.
 __path__.append(os.path.join(os.path.dirname(__path__[0]), "_drop_ins"))

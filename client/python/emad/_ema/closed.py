@@ -26,7 +26,7 @@ class LastVersion(NamedTuple):
 
     name: str
     runs: frozenset[str]
-    """The ids that its run may have."""
+    """The ids under which the daemon may store the EMA's run."""
     step: int
     number: int | None
     """The version number, which is needed because another job's edit would have the same step.

@@ -98,7 +98,7 @@ class Options:
 
     @property
     def own_schedule(self) -> str | None:
-        """The schedule that the user has given for the main profile, by either option."""
+        """The main profile's schedule, if the user has given one with `schedule` or `profiles`."""
         return (self.profiles or {}).get(self.profile, self.schedule)
 
 

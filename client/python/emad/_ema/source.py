@@ -157,7 +157,7 @@ class WeightSource(abc.ABC):
         return following(self.all, averaged)
 
     def parameters(self) -> Iterable[Any]:
-        """The parameters of which this process may have a gradient."""
+        """Returns the parameters for which this process may compute gradients."""
         if self.module is not None:
             return parameters_in(self.module)
         return [found for place in self.places if (found := place.found()) is not None]
@@ -176,7 +176,7 @@ class WeightSource(abc.ABC):
         """Raises ManifestError if resume="adapt" could not reliably match the stored run's tensors to the model's."""
 
     def reset(self) -> None:
-        """Undoes adopt(), because a new run starts."""
+        """Chooses the tensors again without regard to the stored run, because a new run starts."""
 
     def follow(self, target: Any) -> Callable[[], None] | None:
         """Checks whether the target still has the registered tensors in the same locations.

@@ -82,7 +82,7 @@ class State:
     """A copy of an EMA, as it is saved to or loaded from a checkpoint."""
 
     values: Values
-    """The main profile."""
+    """The tensors of the main profile."""
     updates: int | None = None
     calls: float | None = None
     """The schedule's position, if it differs from the update count."""
@@ -178,7 +178,7 @@ def store(layout: MutableMapping[str, Any], carrier: Any, state: State, tensors:
 
 
 def stored(layout: Mapping[str, Any], carrier: Any, tensors: Iterable[Any]) -> Mapping[str, Any] | None:
-    """The extras that store() has added."""
+    """Returns the extras that store() has added to a state dict, or None."""
     if LOADS_ONLY_TENSORS and (template := metadata_of(carrier, _TEMPLATE)):
         tensors = list(tensors)
         if attached(template, tensors) is None:

@@ -111,7 +111,7 @@ def following(places: Iterable[Place], averaged: Collection[str]) -> list[Place]
     """Returns the places of the tensors that are not named in `averaged`. One name suffices for tied weights."""
     tensors = [(place, tensor) for place in places if (tensor := place.found()) is not None]
     ids = {id(tensor) for place, tensor in tensors if name_of(place) in averaged}
-    # A run of an earlier release may hold the bytes of a packed tensor, which are of no use without its scales.
+    # A run of an earlier release may hold the bytes of a quantized tensor, which are useless without its scales.
     return [place for place, tensor in tensors if id(tensor) not in ids or _is_packed(tensor)]
 
 

@@ -65,7 +65,7 @@ class WriteCheck:
 
     @property
     def is_due(self) -> bool:
-        """Whether this update needs begin()."""
+        """Whether the caller should call begin() for this update."""
         return not (self._has_ended or self._weights)
 
     @property
@@ -86,7 +86,7 @@ class WriteCheck:
         self._weights = [_Weights(*group) for group in by_device.items()]
 
     def end(self) -> None:
-        """Compares the weights, and counts a checked step."""
+        """Checks whether the weights were written to since begin(), and counts this step as checked."""
         self._steps_left -= self._compare()
 
     def fence(self) -> None:
@@ -99,7 +99,7 @@ class WriteCheck:
             self._swaps_left -= self._compare()
 
     def cancel(self) -> None:
-        """Releases the weights. A later update is checked instead."""
+        """Drops the references to the watched weights. A later update is checked instead."""
         self._weights = []
 
     def _compare(self) -> bool:

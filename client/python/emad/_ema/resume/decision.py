@@ -46,13 +46,13 @@ class Match(Enum):
 
 @dataclass(frozen=True)
 class Run:
-    """A run that the daemon has under the name, current or archived."""
+    """A current or archived run that the daemon stores under the job's name."""
 
     step: int
     match: Match = Match.NONE
     match_step: int = 0
     versions: frozenset[int] = frozenset()
-    """The steps to which it can be rolled back."""
+    """The steps to which the run can be rolled back."""
     is_created: bool = False
     """Whether this job's constructor has created the run."""
     lineage: Literal["same", "related", "other"] = "other"
@@ -117,7 +117,7 @@ class Facts:
     has_own_function: bool = False
     """Whether the daemon gets the results of a custom avg_fn. Older runs then have no checksums of the weights."""
     are_weights_rounded: bool = False
-    """The weights look as if a checkpoint had stored them in 16 bits."""
+    """Whether the weights seem to have been rounded to 16 bits by a checkpoint."""
     is_shard_lost: bool = False
     is_loaded_late: bool = False
     """Whether the script has loaded weights and a used optimizer after construction.
@@ -196,7 +196,7 @@ class Decision:
     action: Action
     reason: Reason
     updates: int = 0
-    """The count from which training continues."""
+    """The update count from which training continues."""
     step: int = 0
     """For ROLL_BACK, the step to roll back to."""
     run: int = 0
@@ -204,7 +204,7 @@ class Decision:
 
     @property
     def is_guess(self) -> bool:
-        """Whether the script may have meant something else."""
+        """Whether the decision is a guess, which may not be what the user intended."""
         guesses = Reason.UNPROVEN, Reason.UNKNOWN_WEIGHTS, Reason.UNTRACKED, Reason.FRESH_OPTIMIZER
         return self.reason in guesses or (self.reason is Reason.EARLIER_WEIGHTS and self.step != self.updates)
 
@@ -219,7 +219,7 @@ class Decision:
 
 
 def decide(facts: Facts) -> Decision:
-    """Returns what to do with the run under the name."""
+    """Returns what to do with the run that is stored under the job's name."""
     if facts.occasion == "construction":
         return _at_construction(facts)
     if facts.loaded is not None:

@@ -156,7 +156,7 @@ def choose_another(session: Session) -> str:
 
 
 def await_leaving(client: Client, name: str, rank: int) -> None:
-    """Waits until the daemon has seen this rank leave."""
+    """Waits until the daemon has noticed that this rank has closed its registration."""
     due = time.monotonic() + client.timeout
 
     def is_present() -> bool:

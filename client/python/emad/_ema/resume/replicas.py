@@ -180,7 +180,7 @@ class Follower(Resumer):
         self._open_run()
 
     def _hold_displaced(self) -> None:
-        """Waits until rank 0 has read the EMA too."""
+        """Waits for rank 0's copy of an EMA that has lost its name. Rank 0 makes that copy at its own next read."""
         if self._note.phase != Phase.DISPLACED.name:
             self._follow(self._replicas.next_note(self._session.client))
         if self._note.phase == Phase.OPEN.name:  # Rank 0 has continued under a new name.

@@ -31,7 +31,7 @@ class Fingerprint(NamedTuple):
 
     checksum: int
     is_rounded: bool
-    """The weights look as if a checkpoint had stored them in 16 bits."""
+    """Whether the weights seem to have been rounded to 16 bits by a checkpoint."""
 
 
 def fingerprint_of(session: Session, weights: Tensors) -> Fingerprint | None:

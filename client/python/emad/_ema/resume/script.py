@@ -66,7 +66,7 @@ class Script:
         self._session, self._source = session, session.source
         self.state: Incoming | None = None
         self.assigned: int | None = None
-        """A count that the script has assigned."""
+        """The update count that the script has assigned, if any."""
         self.is_edited = self.is_updated = False
         self.missing_profiles_warning = Once()
         self.missed = 0

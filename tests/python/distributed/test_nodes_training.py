@@ -137,8 +137,7 @@ def test_a_node_with_a_nan_holds_up_no_other_and_all_ranks_hear_of_it(begin, tmp
             assert values_of(nodes, name) == (2, average_at(2), average_at(1))
         do_all(ranks, "update", 3)
         assert do_all(ranks, "read") == [(average_at(3), []), ((average_at(1) + 3) / 2, [])]
-        with warnings.catch_warnings():
-            warnings.simplefilter("error")
+        with pytest.warns(RuntimeWarning, match=f"{nodes[1].url} has skipped tensors .* at step 2"):  # it stays true
             assert values_of(nodes, name)[0] == 3
 
 
@@ -219,7 +218,7 @@ def test_the_first_weights_decide_for_all_nodes(tmp_path, name):
         for seed in "0", "1":
             for rank, lines in enumerate(run_script(nodes, name, "--seed", seed)):
                 assert lines[-1] == "6", lines
-                assert any("--aside" in line for line in lines) == (seed == "1" and rank == 0), lines
+                assert any("--run" in line for line in lines) == (seed == "1" and rank == 0), lines
             with warnings.catch_warnings():
                 warnings.simplefilter("error")  # both parts are of the same steps
                 assert (

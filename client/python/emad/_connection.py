@@ -1,4 +1,4 @@
-"""Connection: what a Client knows of one daemon. Trainers, views and readers of several daemons build on it."""
+"""Defines Connection, the part of Client that talks to one daemon. Trainers, views and multi-node reads use it."""
 
 from __future__ import annotations
 
@@ -20,25 +20,25 @@ from ._library import in_slices, milliseconds
 from ._push.arguments import count_number, step_number
 
 START_SECONDS = 60.0
-"""How long at least a daemon that is started may take to read its averages from disk."""
+"""The minimum time that a newly started daemon is given to read its EMAs from disk."""
 
 DIRECTORY_SCHEME = "dir://"
-"""Begins a url that names state directories instead of a daemon."""
+"""The prefix of a URL that names state directories instead of a daemon."""
 
 
 class Daemon(NamedTuple):
-    """The daemon that has answered."""
+    """Describes the daemon that has answered `Client.ping`."""
 
     agent: str
-    """The program and its version."""
+    """The daemon's program name and version."""
     instance: int
-    """Differs after every start of the daemon."""
+    """An id that changes with every start of the daemon."""
     pid: int
-    """Its process ID."""
+    """The daemon's process ID."""
     uptime: float
-    """Seconds."""
+    """The time since the daemon started, in seconds."""
     round_trip: float
-    """Seconds that the request took."""
+    """The time that the request took, in seconds."""
 
 
 class ImagePart(NamedTuple):
@@ -49,15 +49,15 @@ class ImagePart(NamedTuple):
     version: int
     """The version's number."""
     step: int
-    """Its step."""
+    """The version's training step."""
     updates: int
-    """How many updates it has had."""
+    """The version's update count."""
     image_bytes: int
-    """The size of the whole image."""
+    """The size of the whole image, in bytes."""
 
 
 class Handle:
-    """The library's client. Trainers and views hold on to it, so that it is closed after them."""
+    """Owns the C library's client. Trainers and views keep a reference to it, so that it is closed after them."""
 
     def __init__(self, library: ctypes.CDLL, pointer: c_void_p):
         self.pointer = pointer
@@ -65,16 +65,19 @@ class Handle:
 
 
 class Link:
-    """What a client shares with its trainers, views and scores: the library's client, and what has to be closed before that."""
+    """The state that a Client shares with its trainers, views and scores.
+
+    It holds the C library's client, and tracks the objects that must be closed before that.
+    """
 
     handle: Handle
-    """Set when the client connects. A client of several daemons has none."""
+    """The handle is set when the client connects. A client of several daemons has none."""
     _address: tuple[bytes | None, CClientOptions]
 
     def __init__(self, node_count: int, timeout: float | None):
-        """node_count: how many daemons the client reads together, through a client of each; 0 if it has a single url."""
+        """`node_count` is the number of daemons of a multi-node client, or 0 for a client with a single URL."""
         self.timeout = timeout
-        """As the user gave it. None: calls wait as long as the daemon makes progress."""
+        """The timeout that the user passed. With None, calls wait as long as the daemon makes progress."""
         self.is_closed = self._is_handle_closed = False
         self._node_count = node_count
         self._lock = threading.RLock()  # a signal handler may open a view while this thread opens one
@@ -86,7 +89,7 @@ class Link:
         self.handle, self._address = Handle(library, pointer), (url, options)
 
     def open_another(self) -> Link:
-        """A second connection to the same daemon, whose calls wait as long as that makes progress."""
+        """Opens a second connection to the same daemon. Its calls wait as long as the daemon makes progress."""
         link = Link(0, None)
         link.open(*self._address)
         return link
@@ -109,7 +112,7 @@ class Link:
         return self.handle.pointer
 
     def remember(self, opened: Closes) -> None:
-        """Has a trainer or a view closed together with the connection."""
+        """Registers a trainer or a view to be closed together with the connection."""
         with self._lock:
             if self.is_closed:
                 opened.close()
@@ -117,14 +120,14 @@ class Link:
             self._opened.add(opened)
 
     def json(self, function: Any, arguments: tuple[Any, ...], timeout: float | None) -> Any:
-        """Calls a function of the library that answers with JSON."""
+        """Calls a function of the C library that returns JSON, and parses the result."""
         pointer = c_void_p()
         with reported(_library.load()):
             _library.check(function(self.pointer(), *arguments, milliseconds(timeout), byref(pointer)))
         return json.loads(_library.take_string(_library.load(), pointer))
 
     def show_while_closing(self, model: str, timeout: float | None) -> Any:
-        """show() for a trainer that closes: also in the midst of close(), and in a finalizer that runs beside it in another thread."""
+        """Does show() for a closing trainer. It works during close(), also from a finalizer in another thread."""
         library, pointer = _library.load(), c_void_p()
         if not self._lock.acquire(timeout=-1 if timeout is None else timeout):
             raise ClosedError("the client is being closed")
@@ -151,7 +154,7 @@ class Link:
 
 
 class Connection:
-    """The base of Client."""
+    """The base class of Client, with the connection to the daemon and the basic queries."""
 
     def __init__(self, url: str | Sequence[str] | None, timeout: float | None):
         self.url = url
@@ -160,7 +163,7 @@ class Connection:
         self._link = Link(len(url) if isinstance(url, (list, tuple)) else 0, timeout)
 
     def _connect(self, url: str | None, files: Sequence[str | os.PathLike[str] | None]) -> None:
-        """files: the members of struct emad_client_options."""
+        """Connects, and starts a daemon if needed when `url` is None. `files` fills struct emad_client_options."""
         if url is None:
             with reported(self._library):
                 _library.check(
@@ -185,10 +188,11 @@ class Connection:
         min_step: int | None = None,
         timeout: float | None = None,
     ) -> ImagePart:
-        """Copies count bytes of a profile's image, a safetensors file, from byte offset on; over tcp only these travel.
+        """Copies `count` bytes from `offset` on out of a profile's image, which is its EMA as a safetensors file.
 
-        With count 0 it tells the newest version and its size. Two calls may be of two versions. ArgumentError says the
-        size when the bytes do not lie in the image.
+        Over TCP, only these bytes are transferred. With ``count=0``, the result just describes the newest version and
+        its size. Two calls may read different versions. If the range is outside the image, ArgumentError gives its
+        size.
         """
         buffer = ctypes.create_string_buffer(max(1, count_number(count, "count")))
         part = CRange(count_number(offset, "offset"), count, ctypes.addressof(buffer), step_number(min_step or 0))
@@ -213,7 +217,7 @@ class Connection:
         return ImagePart(buffer.raw[:count], info.version, info.step, info.updates, info.image_bytes)
 
     def ping(self, timeout: float | None = None) -> Daemon:
-        """Asks the daemon who it is."""
+        """Checks that the daemon answers, and returns its identity."""
         found = CDaemon()
         _library.check(self._library.emad_hello(self._link.pointer(), milliseconds(timeout), byref(found)))
         return Daemon(
@@ -225,15 +229,15 @@ class Connection:
         )
 
     def status(self, timeout: float | None = None) -> dict[str, Any]:
-        """Facts about the daemon."""
+        """Returns the daemon's status."""
         return dict(self._link.json(self._library.emad_status_json, (), timeout))
 
     def list(self, timeout: float | None = None) -> Any:
-        """Facts about all models."""
+        """Returns a summary of all models."""
         return self._link.json(self._library.emad_list_json, (), timeout)
 
     def show(self, model: str, timeout: float | None = None) -> dict[str, Any]:
-        """Facts about one model: its profiles, ranks, versions and tensors."""
+        """Returns the details of one model: its profiles, ranks, versions and tensors."""
         return dict(self._link.json(self._library.emad_show_json, (_library.text(model, "model"),), timeout))
 
     @property
@@ -243,19 +247,19 @@ class Connection:
 
 
 def directory_of(url: object) -> str | None:
-    """The state directories that a url names, or None."""
+    """Returns the state directories that a dir:// URL names, or None for any other URL."""
     if isinstance(url, str) and url.startswith(DIRECTORY_SCHEME):
         return os.path.expanduser(url[len(DIRECTORY_SCHEME) :])
     return None
 
 
 def link_of(client: Connection) -> Link:
-    """A client's link. It is a function because the constructors of Trainer and View take a Client, whose attributes are public API."""
+    """Returns a client's Link. This is a function so that Client needs no public attribute for it."""
     return client._link  # noqa: SLF001
 
 
 def deadline_of(client: Connection, timeout: float | None) -> Deadline:
-    """The deadline of a call with that timeout. It moves with the daemon's progress if neither the call nor the client was given one."""
+    """Returns a call's deadline. If neither the call nor the client has a timeout, the daemon's progress extends it."""
     link = link_of(client)
     return Deadline(
         _library.load(),
@@ -268,6 +272,6 @@ def deadline_of(client: Connection, timeout: float | None) -> Deadline:
 def wait_in_slices(
     client: Connection, call: Callable[[int], int], timeout: float | None, failed: Callable[[int], Any] = _library.check
 ) -> None:
-    """Repeats a waiting call of the client until its deadline, as in_slices does."""
+    """Repeats a blocking call with short timeouts until it finishes or its deadline passes. See in_slices()."""
     deadline = deadline_of(client, timeout)
     in_slices(call, deadline.seconds, failed, deadline.left)

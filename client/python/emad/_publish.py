@@ -1,4 +1,4 @@
-"""Averages for inference engines: `emactl publish` beside the training, and a thread that hears what it says."""
+"""Publishes an EMA to inference engines, by running `emactl publish` as a subprocess and following its output."""
 
 from __future__ import annotations
 
@@ -23,10 +23,12 @@ if TYPE_CHECKING:
 
 
 class Publisher:
-    """Returned by `publish`. It runs until close(), the end of a `with` block, or the end of the program.
+    """The handle that `publish` returns. Publishing runs until close(), the end of a `with` block, or program exit.
 
-    number, step: of the newest version that was published, or None.
-    engines: for each URL that was notified, the step that it has loaded.
+    Attributes:
+        number: The number of the newest published version, or None.
+        step: The training step of that version, or None.
+        engines: The step that each notified engine has loaded, by its URL.
     """
 
     def __init__(self, command: list[str]) -> None:
@@ -34,7 +36,7 @@ class Publisher:
         self.step: int | None = None
         self.engines: dict[str, int] = {}
         self._is_closed = False
-        # A group of its own: an interrupt is for the training, which may want to save first.
+        # Use a new session, so that Ctrl-C reaches only the training script, which may want to save first.
         self._process = subprocess.Popen(
             command,
             stdout=subprocess.PIPE,
@@ -83,7 +85,7 @@ class Publisher:
             warnings.warn(f"emad: publishing has stopped: {complaint}", EmadWarning, stacklevel=1)
 
     def wait(self, timeout: float | None = None) -> bool:
-        """Waits until the version of until_step is published and every engine has loaded it. Returns False on timeout or failure."""
+        """Waits until `until_step` is published and every engine has loaded it. Returns False on timeout or failure."""
         self._thread.join(timeout)
         return not self._thread.is_alive() and self._process.returncode == 0
 
@@ -103,7 +105,7 @@ class Publisher:
 
 
 def _emactl() -> str:
-    """The program that belongs to this package, else the one on the PATH."""
+    """Returns the path of this package's emactl, or else of the one on the PATH."""
     here = Path(__file__).resolve()
     own = [here.with_name("bin") / "emactl"]
     if len(here.parents) > 3:
@@ -131,11 +133,14 @@ def publish(
 ) -> Publisher:
     """Sends new versions of an EMA to inference engines during training, as `emactl publish` does.
 
-    model: "run42/net", or "run42/net:slow" for one of its profiles; it need not exist yet.
-    like: a Hugging Face directory of the same model. to: the directory that engines read.
-    url: the daemon's, or those of all nodes, as for Client.
-    The other arguments are those options of `emactl publish`.
-    Call it on rank 0. It runs in a separate process. If it fails, a warning says why, and training continues.
+    Call it on rank 0. It runs in a separate process. If it fails, a warning says why, and training continues. The
+    arguments that are not listed here are the options of `emactl publish` with the same names.
+
+    Args:
+        model: The EMA's name, such as "run42/net", or "run42/net:slow" for one of its profiles. It need not exist yet.
+        like: A Hugging Face directory of the same model.
+        to: The directory that the engines read.
+        url: The URL of the daemon, or the URLs of all nodes' daemons, as for Client.
     """
     command = [
         _emactl(),

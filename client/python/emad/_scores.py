@@ -1,4 +1,4 @@
-"""Scores: what evaluations say of an average's versions, and which of them is the best."""
+"""Sends evaluation metrics ("scores") for versions of an EMA to the daemon, and finds the best version."""
 
 from __future__ import annotations
 
@@ -27,33 +27,33 @@ _log = logging.getLogger("emad")
 _Result = TypeVar("_Result")
 
 Lower = Union[bool, Mapping[str, bool], None]
-"""Whether lower is better: for all metrics of a call, or by their names."""
+"""Whether lower values are better, either for all metrics of a call or by metric name."""
 
 WRITE_SECONDS = 600.0
-"""A score waits at least so long for a disk that makes no progress."""
+"""The minimum time for which sending a score waits for a disk that makes no progress."""
 RESTART_SECONDS = 60.0
-"""A score waits so long for a daemon that is away, because its evaluation may have taken hours."""
+"""How long sending a score waits for an unreachable daemon. It is long, as the evaluation may have taken hours."""
 
 
 class Version(NamedTuple):
-    """Which version a score is of, at one daemon."""
+    """Identifies the version at one daemon that a score belongs to."""
 
     client: Connection
     model: str
     profile: str | None
     named: CScore
-    """As emad_view_score() names the version."""
+    """The version's identifiers, as emad_view_score() fills them in."""
 
 
 def named(view: c_void_p) -> CScore:
-    """Names the version of an open view."""
+    """Returns a CScore that identifies the version of an open view."""
     score = CScore()
     _library.check(_library.load().emad_view_score(view, byref(score)))
     return score
 
 
 def give(versions: Sequence[Version], scores: Mapping[str, Any], lower: Lower) -> None:
-    """Sends scores to each daemon that has the version. One that is not kept costs a warning, and neither the others nor the loop."""
+    """Sends scores to each daemon that has the version. A rejected score causes only a warning, not an error."""
     values = as_floats(scores)
     if not values:
         return
@@ -65,7 +65,7 @@ def give(versions: Sequence[Version], scores: Mapping[str, Any], lower: Lower) -
 
 
 def guess(name: str) -> int:
-    """The direction that the words in a name suggest, as an EMAD_SCORE_ constant."""
+    """Guesses from a metric's name whether lower or higher is better. Returns an EMAD_SCORE_ constant."""
     return int(_library.load().emad_score_order_guess(_library.text(name, "a score's name")))
 
 
@@ -74,7 +74,7 @@ def guess_lower(name: str) -> bool:
 
 
 def announce(names: Sequence[str], remedy: str) -> None:
-    """Logs which directions were taken from names. Only a name without a well-known word is worth a warning."""
+    """Logs whether lower or higher was guessed to be better for each metric. Warns if a name gave no hint."""
     lower, higher, unknown = (
         ", ".join(repr(name) for name in names if guess(name) == order)
         for order in (EMAD_SCORE_LOWER, EMAD_SCORE_HIGHER, EMAD_SCORE_BY_NAME)
@@ -92,7 +92,7 @@ def announce(names: Sequence[str], remedy: str) -> None:
 
 
 def read(client: Connection, model: str, timeout: float | None = None) -> dict[str, Any]:
-    """A run's scores by their names, as Client.scores returns them."""
+    """Returns a run's scores by metric name, as Client.scores() does."""
     return dict(
         link_of(client)
         .json(_library.load().emad_scores_json, (_library.text(model, "model"),), timeout)
@@ -104,14 +104,14 @@ class Kept(NamedTuple):
     """The daemon's answer to keep()."""
 
     model: str
-    """The name under which the version is read."""
+    """The model name under which the stored version can be read."""
     warning: str
 
 
 def keep(version: Version, is_followed: bool = False) -> Kept:
-    """Has a version written to disk, so that it can be scored whenever its evaluation ends.
+    """Makes the daemon write a version to disk, so that it can still be scored when its evaluation ends.
 
-    is_followed: by another call, which alone waits for the run's first checkpoint.
+    Pass `is_followed` if another call follows. Only that last call waits for the run's first checkpoint.
     """
     model = create_string_buffer(256)
     warning = _ask(version, model, is_followed=int(is_followed)).warning
@@ -119,7 +119,7 @@ def keep(version: Version, is_followed: bool = False) -> Kept:
 
 
 def tell_best(model: str, name: str, profile: str, chosen: str | None) -> None:
-    """Logs which profile has earned a best score. chosen: the one that the caller reads instead, if it names one."""
+    """Logs which profile achieved a best score. `chosen` is the profile that the caller requested, if any."""
     is_surprise = chosen is None and profile == "raw"
     text = ", the weights without an EMA" if is_surprise else ""
     level = logging.WARNING if is_surprise else logging.INFO
@@ -127,7 +127,7 @@ def tell_best(model: str, name: str, profile: str, chosen: str | None) -> None:
 
 
 def best_in(scores: Mapping[str, Any], model: str, name: str) -> dict[str, Any]:
-    """The best score of a name. Its member "model" is the name under which the version is on disk."""
+    """Returns a metric's best score. Its key "model" gives the name under which that version can be read."""
     if name not in scores:
         raise NoVersionError(f"'{model}' has no score '{name}'; it has: {', '.join(scores) or 'none'}")
     best = scores[name]["best"]
@@ -149,16 +149,17 @@ def best_in(scores: Mapping[str, Any], model: str, name: str) -> dict[str, Any]:
 def as_floats(scores: Mapping[str, Any]) -> dict[str, float]:
     values = {}
     for name, value in scores.items():
+        # PyTorch raises RuntimeError for a tensor with several elements
         try:
             _library.text(name, "the name")
             values[name] = float(value)
-        except (TypeError, ValueError, RuntimeError) as error:  # PyTorch raises the last for a tensor of several values
+        except (TypeError, ValueError, RuntimeError) as error:
             warn(f"skipping the metric {name!r}: {error}", MetricWarning)
     return values
 
 
 def _unknown(version: Version, names: list[str]) -> list[str]:
-    """Those of the names that the run has no score of, and so no direction."""
+    """Returns the metrics that the run has no score for yet, and for which it thus has no stored direction."""
     try:
         known = (
             _retried(lambda: read(version.client, version.model, max(version.client.timeout, RESTART_SECONDS)))
@@ -166,12 +167,12 @@ def _unknown(version: Version, names: list[str]) -> list[str]:
             else {}
         )
     except NoModelError:
-        return []  # sending the scores reports it
+        return []  # _send() reports the missing model
     return [name for name in names if name not in known]
 
 
 def _send(version: Version, values: Mapping[str, float], lower: Mapping[str, bool | None]) -> set[str]:
-    """Returns the names whose scores are kept."""
+    """Sends scores to one daemon, and returns the names of the metrics that it has stored."""
     kept: set[str] = set()
     repeated: dict[str, Any] | None = None
     is_best = False
@@ -188,7 +189,7 @@ def _send(version: Version, values: Mapping[str, float], lower: Mapping[str, boo
             warn(f"skipping the metric {name!r}: {error}", MetricWarning)
             continue
         except LimitError as error:
-            failure = failure or error  # the names behind this one may be known already
+            failure = failure or error  # the limit is on new metrics, so the remaining ones may still be accepted
             continue
         kept.add(name)
         if found.warning:
@@ -197,7 +198,7 @@ def _send(version: Version, values: Mapping[str, float], lower: Mapping[str, boo
             repeated, is_best = members, bool(found.is_best)
     if repeated:
         with contextlib.suppress(NoVersionError, NoModelError):  # training was rolled back between the two requests
-            warning = _ask(version, **repeated).warning  # this request alone waits until the scores are on disk
+            warning = _ask(version, **repeated).warning  # only this request waits until the scores are on disk
             if warning:
                 state = "the best so far" if is_best else "recorded"
                 warn(

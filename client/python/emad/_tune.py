@@ -1,4 +1,4 @@
-"""Client.tune: the library's search for the best EMA length, with a Python function as the evaluation."""
+"""Implements Client.tune(), which runs the C library's search for the best EMA length with a Python metric."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from ._warn import MetricWarning, ResumeWarning, warn
 
 _log = logging.getLogger("emad")
 _POLL_SECONDS = 0.2
-_QUIET_SECONDS = 5.0  # a search shows its progress once it has taken so long
+_QUIET_SECONDS = 5.0  # after this time, a search logs its progress at level WARNING
 _STD_MAX = 12**-0.5
 
 
@@ -39,9 +39,9 @@ class Trial:
 
     Attributes:
         std: The length: the standard deviation of the averaged steps, as a fraction of the run.
-        decay: The constant decay per step that averages over as many steps, for comparison. It is no argument for a class, whose
-            warm-up would shorten it: see `Tuned.advice`.
-        error: How well the snapshots reconstruct this length. Above 0.05 they are too few.
+        decay: The constant decay per step that averages over as many steps, for comparison. Do not pass it to an EMA
+            class, whose warm-up would shorten the average. Use `Tuned.advice` instead.
+        error: The error with which the snapshots reconstruct this length. Above 0.05, there are too few snapshots.
         value: The metric, or None if the evaluation failed.
     """
 
@@ -85,7 +85,7 @@ class Tuned:
 
     @property
     def gain(self) -> float | None:
-        """By how much the best trial is better than the run's own EMA; negative if it is worse, None if that is unknown."""
+        """How much better the best trial is than the run's own EMA. It is negative if worse, and None if unknown."""
         if self.own is None or self.own.value is None or self.best.value is None:
             return None
         return self.own.value - self.best.value if self.lower else self.best.value - self.own.value
@@ -122,14 +122,14 @@ def _value_text(trial: Trial) -> str:
 
 @dataclass(frozen=True)
 class Run:
-    """What is tuned."""
+    """The training run whose EMA length is tuned."""
 
     export: Callable[..., Any]
-    """Client.export."""
+    """The bound method Client.export."""
     model: str
     directories: list[Path]
     shown: Mapping[str, Any]
-    """What the daemon or the state directories say of the run. Empty if there are only snapshots."""
+    """The result of Client.show() for the run. It is empty if only snapshots are available."""
     stored_in: str | None = None
     """The state directories, if the run is read without a daemon."""
 
@@ -152,15 +152,15 @@ class Objective:
 
     @property
     def name(self) -> str:
-        """Of the metric."""
+        """The metric's name: the value of score=, or else the function's name."""
         return self.score or str(getattr(self.evaluate, "__name__", ""))
 
     def identity(self) -> str:
-        """Tells this evaluation from others, so that a search never resumes from another function's results."""
+        """Returns a text that identifies the evaluation, so that a search never resumes another function's results."""
         return f"{self.score}\n{_describe(self.evaluate)}"
 
     def is_lower_better(self, known: Mapping[str, Any]) -> bool:
-        """Decides where the caller has not. known: the run's scores."""
+        """Decides whether lower is better if the caller has not passed lower=. `known` holds the run's scores."""
         if self.score is not None and self.score in known:
             return bool(known[self.score]["lower"])
         name = self.name
@@ -175,13 +175,13 @@ class Objective:
 
 
 def directory_in(parent: str | os.PathLike[str], model: str) -> str:
-    """The model's subdirectory if there is one, or else the directory itself."""
+    """Returns the model's subdirectory of `parent` if it exists, or else `parent` itself."""
     inner = Path(parent, model)
     return os.fspath(inner if inner.is_dir() else Path(parent))
 
 
 def find_run(client: Connection, export: Callable[..., Any], model: str) -> Run:
-    """Asks the daemon where a run's snapshots are, unless the client reads a directory."""
+    """Locates a run's snapshots, either by querying the daemon or in the directory that the client reads."""
     directory = directory_of(client.url)
     if directory is not None:
         try:
@@ -193,7 +193,7 @@ def find_run(client: Connection, export: Callable[..., Any], model: str) -> Run:
         raise ManifestError(
             f"'{model}' is sharded over several nodes: pass the parent of their state directories as snapshots="
         )
-    # Right after a run its last snapshot, the one that users want, is still on its way to the disk.
+    # Right after a run ends, the daemon may still be writing the last snapshot, which is the one that users want.
     step = shown.get("step")
     while shown.get("snapshot_pending") and shown["step"] == step:
         time.sleep(_POLL_SECONDS)
@@ -275,7 +275,7 @@ class _Evaluator:
         self._objective, self._began = objective, time.monotonic()
 
     def value_of(self, path: Path, title: str) -> float:
-        """The metric of a file of weights; NaN if the evaluation fails."""
+        """Returns the metric for a file of weights, or NaN if the evaluation fails."""
         try:
             value = self._objective(path)
         except ArgumentError:
@@ -301,14 +301,14 @@ def _title(std: float, info: CTuneInfo) -> str:
 def _own_trial(
     run: Run, evaluator: _Evaluator, directory: Path, options: CTuneOptions
 ) -> tuple[Trial | None, int | None]:
-    """Evaluates the newest version of the run's first profile. Returns it with its step."""
+    """Evaluates the newest version of the run's first profile, and returns the trial and the version's step."""
     if not run.shown:
         return None, None
     length = run.shown["profiles"][0].get("length") or math.nan
     std = float(f"{min(max(1, length) / max(1, run.shown['step']), _STD_MAX):.5g}")
-    path = directory / f"std-{std:g}.safetensors"  # the search removes it
+    path = directory / f"std-{std:g}.safetensors"  # the search cleans up files with such names
     try:
-        # part=True spares the warning of entries that the daemon lacks: the candidates lack them, too.
+        # part=True suppresses the warning about missing state_dict entries, which the other trials lack too.
         step = run.export(run.model, None, path, dtype=options.dtype and options.dtype.decode(), part=True).step
     except (Error, OSError) as error:
         warn(f"the run's own EMA: skipped, {error}", MetricWarning)
@@ -319,7 +319,7 @@ def _own_trial(
 
 
 def _with_stored(tuned: Tuned, run: Run, metric: str) -> Tuned:
-    """Adds the run's best score of a metric, and warns if the search has not reached it."""
+    """Adds the run's best stored score to the result, and warns if that is better than the best trial."""
     scores = run.shown.get("scores", {}).get(metric)
     if not scores or not scores["best"] or scores["lower"] != tuned.lower:
         return tuned
@@ -332,9 +332,9 @@ def _with_stored(tuned: Tuned, run: Run, metric: str) -> Tuned:
         version = [run.model, "--best", metric] if stored is scores["best"] else [stored["model"], stored["profile"]]
         version += ["--from", run.stored_in] if run.stored_in else []
         advice += f" To export it: {shlex.join(['emactl', 'export', *version, '-o', f'step-{step}.safetensors'])}"
-    # The search has taken hours, and its result does not depend on this.
+    # Ignore errors in this optional advice, so that they cannot discard the result of a long search.
     with contextlib.suppress(Error, OSError), warnings.catch_warnings():
-        warnings.simplefilter("ignore", ResumeWarning)  # the search has warned
+        warnings.simplefilter("ignore", ResumeWarning)  # the search has already issued these warnings
         parts = _sums.posthoc(run.directories, None, std=tuned.best.std, model=run.model).parts
         nearest = min((part.step for part in parts), key=lambda one: abs(one - step))
         if nearest != tuned.step:
@@ -371,7 +371,7 @@ def _state_dict(path: Path) -> dict[str, Any]:
 
 
 def _describe(value: Any, depth: int = 0) -> str:
-    """A function's source and the plain values that it has captured. No addresses, which differ in each process."""
+    """Describes a function by its source and captured plain values. Omits addresses, which differ in each process."""
     if isinstance(value, (str, int, float, os.PathLike)):
         return repr(value)
     if not callable(value) or depth > 2:

@@ -1,1 +1,1 @@
-"""The helpers of Client: its longer calls, and EMAs that are stored on several nodes."""
+"""Implements Client's longer calls, and the reading of EMAs that are stored on several nodes."""

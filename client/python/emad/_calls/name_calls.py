@@ -1,4 +1,4 @@
-"""The lock by which the daemon lets one job at a time take a name."""
+"""Locks an EMA's name at the daemon, so that only one job at a time can take the name."""
 
 from __future__ import annotations
 
@@ -13,11 +13,12 @@ from .._connection import Connection, link_of
 from .._errors import Error, ExistsError, ProtocolError
 
 _POLL_SECONDS = 0.01
-_UNLOCK_SECONDS = 1.0  # a daemon that is late still gets the request, and a caller may have waited for it already
+# This timeout is short, because a slow daemon still processes the request, and the caller may have waited already.
+_UNLOCK_SECONDS = 1.0
 
 
 def lock(client: Connection, name: str, seconds: float = 0) -> bool:
-    """Returns whether this client has got the lock in time. An older daemon has none, and leaves it to the jobs."""
+    """Returns whether this client got the lock within `seconds`. An older daemon has no locks, and counts as True."""
     due = time.monotonic() + seconds
     while True:
         try:
@@ -31,14 +32,15 @@ def lock(client: Connection, name: str, seconds: float = 0) -> bool:
 
 
 def unlock(client: Connection, name: str) -> None:
-    with contextlib.suppress(Error):  # then it ends with the connection
+    with contextlib.suppress(Error):  # the daemon also releases the lock when the connection closes
         _ask(client, name, False, _UNLOCK_SECONDS)
 
 
 def keep_run_open(client: Connection, name: str, owner: object) -> Callable[[], None]:
     """Makes evaluators wait for further training under the name, without keeping another job from taking it.
 
-    This lasts until the result is called or the owner is collected. It has no effect with an older daemon.
+    This lasts until the returned function is called or `owner` is garbage collected. It has no effect with an older
+    daemon.
     """
     own_name = f"{name}@loaded-{os.urandom(4).hex()}"
     end = close_unless_program_ends(owner, unlock, client, own_name)

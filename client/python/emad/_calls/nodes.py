@@ -1,11 +1,12 @@
-"""Nodes: a model that no single host holds, read as one. The daemon of each node averages the boxes that its ranks hold.
+"""Opens one view of an EMA that is sharded across the daemons of several nodes.
 
-The daemons know nothing of each other. A reader asks each for its newest version. If the versions are of several steps, it asks all
-daemons for the newest of these steps, because those behind are about to publish it. If they do not, it asks for the oldest of these steps,
-which the other daemons may still have.
+The daemons know nothing of each other, so the reader requests the newest version from each. If their steps differ, it
+requests the latest of these steps from all daemons, because those that lag are about to publish it. If that fails, it
+requests the earliest of these steps, which the other daemons may still have.
 
-Everything else that reads several nodes uses the library's join (client/files/join.h), which copies. Client.view()
-does not, because it maps the shards of local daemons in place, and fetches only a sharded evaluator's own parts.
+All other code that reads several nodes uses the C library's join (client/files/join.h), which copies the shards.
+Client.view() does not, because it maps the shards of local daemons in place, and fetches only the slices that a sharded
+evaluator needs.
 """
 
 from __future__ import annotations
@@ -42,14 +43,14 @@ from .nodes_view import NodesView
 
 _Answer = TypeVar("_Answer")
 
-_ADVANCE_SECONDS = 1.0  # for how long a reader waits for a step that the training has not reached
-_RESTORING = ("seeded", "rewound", "continued")  # the changes in a history by which a resume restores a version
+_ADVANCE_SECONDS = 1.0  # how long a reader waits for a step that training has not reached yet
+_RESTORING = ("seeded", "rewound", "continued")  # the history entries that show that a resume restored a version
 _PAUSE_SECONDS = 0.05
-_HEADER_BYTES = 16384  # the first part of an image's header; mostly the rest is padding
+_HEADER_BYTES = 16384  # read only this much of a safetensors header at first; the rest is usually padding
 
 
 class Wish(NamedTuple):
-    """What Client.view was asked for."""
+    """The arguments of Client.view()."""
 
     model: str
     profile: str | None
@@ -61,21 +62,21 @@ class Wish(NamedTuple):
 
 
 class _Header(NamedTuple):
-    """The tensors that a daemon has of the model, and how its part belongs to the others."""
+    """The shapes of a daemon's tensors, and its MARK attribute, which relates its shard to those of other nodes."""
 
     shapes: dict[str, tuple[int, ...]]
     mark: dict[str, Any]
 
 
 class _Nodes:
-    """The daemons of all nodes. Each question goes to all of them at once."""
+    """Sends requests to the daemons of all nodes in parallel."""
 
     def __init__(self, clients: Sequence[Connection], threads: ThreadPoolExecutor):
         self.clients = clients
         self._threads = threads
 
     def ask(self, question: Callable[[int, Connection], _Answer]) -> list[_Answer]:
-        """The answers of all. A failure names its daemon, and closes the others' views."""
+        """Returns each daemon's answer. If one fails, closes the others' views and raises an error that names it."""
         asked = [self._threads.submit(question, index, client) for index, client in enumerate(self.clients)]
         answers: list[_Answer] = []
         failures: list[Error] = []
@@ -91,7 +92,7 @@ class _Nodes:
 
 
 def _named(error: Error, client: Connection) -> Error:
-    """A daemon's failure, with its URL in the message."""
+    """Returns a copy of the error with the daemon's URL in its message."""
     text = str(error)
     return error_from(
         error.code, error.name, text if str(client.url) in text else f"{client.url}: {text}", error.reason
@@ -109,7 +110,8 @@ def open_view(clients: Sequence[Connection], wish: Wish, timeout: float | None) 
     try:
         return _open_common(clients, wish, timeout)
     except NoModelError:
-        # A node that has joined the run later lacks its earlier best versions. The marks show whether it is needed.
+        # A node that joined the run later lacks its earlier best versions (NAME@STEP). Try without that node: the MARK
+        # attributes of the others show whether their shards are complete.
         holders = [client for client in clients if re.search(r"@\d+$", wish.model) and _is_sharded_at(client, wish)]
         if len(holders) in (0, len(clients)):
             raise
@@ -129,11 +131,11 @@ def _open_common(clients: Sequence[Connection], wish: Wish, timeout: float | Non
     with ThreadPoolExecutor(len(clients), "emad-nodes") as threads:
         nodes = _Nodes(clients, threads)
         parts = _Parts(clients, nodes.ask(lambda _, client: _header_of(client, wish, timeout)), wish)
-        if timeout is None:  # the daemons may have read their shards from disk
+        if timeout is None:  # do not count the time that the daemons took to read their shards from disk
             deadline = time.monotonic() + seconds
         before = first = wish.min_step or 0
         while True:
-            # On the daemon's host, these almost empty views keep its version in memory until the tensors are read.
+            # These almost empty views keep a local daemon's version in memory until its tensors are read.
             opened: list[View] = []
             latest = wish.step or 0
             try:
@@ -153,7 +155,7 @@ def _open_common(clients: Sequence[Connection], wish: Wish, timeout: float | Non
                     raise
                 if time.monotonic() >= deadline:
                     raise EmadTimeoutError(f"the daemons had no step in common in {seconds:g} s: {error}") from error
-                # The training is faster than these questions. So all daemons are asked for the same step before it comes.
+                # Training advances faster than these requests, so request a future step from all daemons.
                 first, before = latest + 2 * max(1, latest - before), latest
             finally:
                 _close(opened)
@@ -164,7 +166,7 @@ def _left(deadline: float) -> float:
 
 
 def _newest(nodes: _Nodes, parts: _Parts, wish: Wish, first: int, deadline: float) -> list[View]:
-    """Opens each daemon's newest version. During training these are of the step `first` or of later ones."""
+    """Opens each daemon's newest version, after waiting briefly for it to reach the step `first`."""
 
     def look(index: int, client: Connection, step: int, timeout: float) -> View:
         return open_one(client, wish.model, wish.profile, step, timeout, tensors=parts.witness(index))
@@ -202,7 +204,10 @@ def _header_of(client: Connection, wish: Wish, timeout: float | None) -> _Header
 
 
 def _open(nodes: _Nodes, parts: _Parts, wish: Wish, step: int, opened: list[View], deadline: float) -> NodesView:
-    """Opens the versions of a step, if all are of one average. opened: views that the caller closes afterwards; more are added here."""
+    """Opens the given step at all daemons, and checks that the shards belong to one EMA.
+
+    `opened` holds views that the caller closes afterwards. This function appends further views to it.
+    """
     fitting = {index: view for index, view in enumerate(opened[: len(nodes.clients)]) if view.step == step}
 
     def head_of(index: int, client: Connection) -> View:
@@ -233,9 +238,8 @@ def _open(nodes: _Nodes, parts: _Parts, wish: Wish, step: int, opened: list[View
     if any(view.version != head.version for view, head in zip(views, heads)):
         _close(views)
         raise RevokedError(f"step {step} of '{wish.model}' was replaced meanwhile")
-    steps = (
-        newest if step < max(newest, default=0) else [step] * len(heads)
-    )  # daemons that were behind may have caught up
+    # If the newest step was opened, the daemons that lagged have caught up, so their old steps need no warning.
+    steps = newest if step < max(newest, default=0) else [step] * len(heads)
     urls = [str(client.url) for client in nodes.clients]
     updates, witnesses = [view.updates for view in heads], [_steps_in(view) for view in heads]
     warn_differences(wish.model, list(map(Standing, urls, steps, updates, witnesses, refusals)))
@@ -245,7 +249,7 @@ def _open(nodes: _Nodes, parts: _Parts, wish: Wish, step: int, opened: list[View
 
 
 def _check_together(clients: Sequence[Connection], views: Sequence[View]) -> None:
-    """Raises ManifestError unless all views are of one average."""
+    """Raises unless all views are shards of the same run and launch, and none is being resharded."""
     marks = [json.loads(view.image_metadata.get("emad.attributes") or "{}").get(MARK) or {} for view in views]
     launches: dict[str | None, Connection] = {}
     for client, view, mark in zip(clients, views, marks):
@@ -256,7 +260,8 @@ def _check_together(clients: Sequence[Connection], views: Sequence[View]) -> Non
                 f"{client.url} has a different run of '{view.model}' than {clients[0].url}: one of them started a new run without the "
                 "other; start a new one on all nodes with resume='never'"
             )
-        # A resume marks only the shards that it restores. The others keep their launch until the next update.
+        # A resume writes its launch id only to the shards that it restores. The others keep the old id until the next
+        # update.
         if not any(entry["step"] == view.step and entry["change"] in _RESTORING for entry in view.history):
             launches.setdefault(mark.get("launch"), client)
     if len(launches) > 1:
@@ -276,13 +281,13 @@ def _warn_of_skipped_tensors(model: str, urls: Sequence[str], views: Sequence[Vi
 
 
 def _refusal_at(client: Connection, model: str, step: int) -> str:
-    """Why a daemon has refused weights of that step or a later one, or left some out."""
+    """Returns why a daemon rejected or skipped weights at this step or a later one, or "" if it did not."""
     texts = [row.get("refusal") or "" for row in client.show(model)["ranks"]]
     return next((text for text in texts if (found := re.match(r"step (\d+)", text)) and int(found[1]) >= step), "")
 
 
 def _steps_in(view: View) -> tuple[float, ...]:
-    """The tensor that shows of which steps a daemon has averaged weights (node_boxes.STEPS). Empty if a program pushes without it."""
+    """Returns the EMA of the STEPS probe tensor, which shows which steps were averaged, or () if the run has none."""
     if STEPS not in view:
         return ()
     stored = stored_in(view, STEPS)
@@ -290,11 +295,11 @@ def _steps_in(view: View) -> tuple[float, ...]:
 
 
 class _Parts:
-    """Which tensors are wanted of which daemon."""
+    """Decides which slices to read from which daemon."""
 
     def __init__(self, clients: Sequence[Connection], headers: Sequence[_Header], wish: Wish):
         self._headers = headers
-        # If several nodes hold the same box, it is read from the first of them.
+        # If several nodes hold the same slice, it is read from the first of them.
         self.order = sorted(range(len(headers)), key=lambda index: headers[index].mark.get("node", index))
         held: dict[str, list[tuple[int, str, NodeBox]]] = {}
         for index in self.order:
@@ -305,7 +310,7 @@ class _Parts:
                 others = held.setdefault(box.tensor, [])
                 if not any(other.has(box.offset, box.extent) for _, _, other in others):
                     others.append((index, name, box))
-        for tensor, found in held.items():  # a node may have no rows of a tensor that has only a few
+        for tensor, found in held.items():  # drop empty slices, which occur if a tensor has fewer rows than ranks
             held[tensor] = [part for part in found if 0 not in part[2].extent] or found[:1]
         chosen = _choose(list(held), wish)
         self.boxes: dict[str, list[tuple[int, str, NodeBox]]] = {}
@@ -314,37 +319,37 @@ class _Parts:
         for tensor in chosen:
             _check_whole([box for _, _, box in held[tensor]], f"{urls}{missing}")
             self.boxes[tensor] = [(self.order.index(index), name, box) for index, name, box in held[tensor]]
-        if missing and wish.tensors is None:  # the missing node may have tensors of which no other node knows
+        if missing and wish.tensors is None:  # the missing node may be the only one to hold some tensors
             raise ManifestError(f"the average '{wish.model}' is not complete at {urls}{missing}")
         self._elements = None if wish.module is None else _elements_of(wish.module, self.boxes)
 
     def witness(self, index: int) -> list[str]:
-        """The name of the tensor that is read first, which tells of which steps the average is."""
+        """Returns [STEPS] if the daemon has that probe tensor, which is read before the weights, or else []."""
         return [STEPS] if STEPS in self._headers[index].shapes else []
 
     def names(self, index: int) -> list[str] | None:
-        """The names of the tensors that this daemon is asked for; None: of all that it has."""
+        """Returns the names of the tensors to request from a daemon, or None for all of them."""
         place = self.order.index(index)
         wanted = [name for boxes in self.boxes.values() for node, name, _ in boxes if node == place]
         return None if len(wanted) + len(self.witness(index)) == len(self._headers[index].shapes) else wanted
 
     def elements(self, index: int) -> list[tuple[str, int, int]] | None:
-        """The runs of elements that this process needs of the daemon's tensors; None: it needs all elements."""
+        """Returns the element ranges (name, start, count) to request from a daemon, or None for all elements."""
         return None if self._elements is None else self._elements.get(self.order.index(index), [])
 
     def _missing(self) -> str:
-        """Says which node's daemon is not among these."""
+        """Returns the end of an error message that names a missing node, or "" if no shard is missing."""
         marks = [header.mark for header in self._headers]
         count = max(mark.get("nodes", 0) for mark in marks)
         shards = {mark.get("shard") for mark in marks}
-        if all(len(shards) == mark.get("shards") for mark in marks):  # those that are missing are replicas
+        if all(len(shards) == mark.get("shards") for mark in marks):  # any missing nodes are only replicas
             return ""
         missing = sorted(set(range(count)) - {mark.get("node") for mark in marks})
         return f": it lies on {count} nodes, and the daemon of node {missing[0]} is not among them" if missing else ""
 
 
 def _check_whole(boxes: Sequence[NodeBox], where: str) -> None:
-    """Raises ManifestError unless the boxes have all of a tensor together."""
+    """Raises ManifestError unless the slices together cover their tensor."""
     tensor, shape = boxes[0].tensor, boxes[0].shape
     if any(box.shape != shape for box in boxes):
         raise ManifestError(f"tensor '{tensor}' has several shapes: {sorted({box.shape for box in boxes})} at {where}")
@@ -354,7 +359,7 @@ def _check_whole(boxes: Sequence[NodeBox], where: str) -> None:
 
 
 def _choose(tensors: list[str], wish: Wish) -> list[str]:
-    """The tensors that Client.view was asked for, by names or patterns."""
+    """Returns the tensors that match the names or patterns which were passed to Client.view()."""
     if wish.tensors is None:
         return tensors
     chosen: dict[str, None] = {}
@@ -371,7 +376,7 @@ def _choose(tensors: list[str], wish: Wish) -> list[str]:
 def _elements_of(
     module: Any, boxes: dict[str, list[tuple[int, str, NodeBox]]]
 ) -> dict[int, list[tuple[str, int, int]]]:
-    """By nodes, what a process holds of a module: where values begin in a node's tensor, and how many there are."""
+    """Returns the element ranges (name, start, count) that this rank's shard of `module` needs from each node."""
     from .._ranks.boxes import Box
     from .._ranks.held import by_key, held_for
 

@@ -1,4 +1,4 @@
-"""NodesView: versions of one step at the daemons of several nodes, seen as one."""
+"""Defines NodesView, which presents the shards of one step at several nodes' daemons as a single view."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from .._view import View, versions_of
 
 
 class NodesView(View):
-    """Like a View. If several nodes have parts of a tensor, whoever asks for it gets a copy that is put together then."""
+    """A View of a sharded EMA. A tensor that spans several nodes is assembled into a new copy on each access."""
 
     def __init__(
         self,
@@ -21,7 +21,7 @@ class NodesView(View):
         views: Sequence[View],
         boxes: Mapping[str, list[tuple[int, str, NodeBox]]],
     ):
-        """boxes: for each tensor the index of a view, the name of that view's own tensor, and the box of the whole tensor that this is."""
+        """`boxes` lists each tensor's slices as (index in `views`, name in that view, position in the full tensor)."""
         first = views[0]
         self.model, self.profile, self.dtype = model, profile, first.dtype
         self.version, self.step, self.updates, self.decay = first.version, first.step, first.updates, first.decay
@@ -33,7 +33,7 @@ class NodesView(View):
         self._checked = False
 
     def check(self) -> None:
-        """Raises RevokedError when a daemon has taken the memory back: what was read must be thrown away."""
+        """Raises RevokedError if a daemon has reclaimed the memory. The values that were read are then invalid."""
         for view in self._opened():
             view.check()
         self._checked = True
@@ -52,7 +52,7 @@ class NodesView(View):
             self.close()
 
     def __getitem__(self, name: str) -> Any:
-        """A NumPy array; read-only where a single node has all of the tensor."""
+        """Returns a tensor as a NumPy array, which is read-only if a single node has the whole tensor."""
         import numpy
 
         parts = [(box, self._opened()[node][key]) for node, key, box in self._boxes_of(name)]
@@ -61,7 +61,7 @@ class NodesView(View):
         return put_together(numpy.empty(parts[0][0].shape, parts[0][1].dtype), parts)
 
     def tensor(self, name: str) -> Any:
-        """A torch tensor."""
+        """Returns a tensor as a torch.Tensor."""
         import torch
 
         parts = self._values(name)
@@ -77,7 +77,7 @@ class NodesView(View):
 
     @property
     def image_metadata(self) -> dict[str, str]:
-        """The metadata of the first node's image."""
+        """The safetensors metadata of the first node's shard."""
         return self._opened()[0].image_metadata
 
     def __iter__(self) -> Iterator[str]:

@@ -1,4 +1,4 @@
-"""What a client works out for itself because an older daemon does not answer it."""
+"""Implements, in the client, requests that older daemons do not support."""
 
 from __future__ import annotations
 
@@ -11,16 +11,19 @@ from .._view import View, versions_of
 
 
 def open_kept_step(daemon: Connection, model: str, step: int, open_model: Callable[[str], View]) -> View | None:
-    """Opens a step that an older daemon keeps for a score. It serves that only as MODEL@STEP, whichever run has written it."""
+    """Opens a step that an older daemon keeps on disk for a score, or returns None if the current run has none.
+
+    Such a daemon serves the step only under the name MODEL@STEP, whichever run wrote it, so the run is checked here.
+    """
     if any("closed" in row for row in daemon.list()["models"]):
-        return None  # this daemon has looked on disk itself
+        return None  # this is a newer daemon, which has already searched its disk
     try:
         view = open_model(f"{model}@{step}")
     except NoModelError:
         return None
     is_own = False
     try:
-        lineage = daemon.show(model).get("lineage")  # the oldest daemons have none
+        lineage = daemon.show(model).get("lineage")  # the oldest daemons report no lineage
         branch = b"%016x" % versions_of(view)[0].named.average_id
         is_own = view.step == step and (
             not lineage or _library.load().emad_lineage_shared(lineage.encode(), branch, step) == step

@@ -1,4 +1,4 @@
-"""The option posthoc=: two more profiles whose snapshots let `emactl tune` reconstruct any EMA length after the run."""
+"""Implements posthoc=, which adds two profiles from whose snapshots `emactl tune` reconstructs any EMA length."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ from .._warn import UsageWarning, warn
 _log = logging.getLogger("emad")
 
 LENGTHS = {"posthoc-short": 0.05, "posthoc-long": 0.1}
-"""The profiles and their std, as in EDM2 (Karras et al., 2024)."""
+"""Maps each added profile to its relative standard deviation, as in EDM2 (Karras et al., 2024)."""
 
-_NOTABLE_BYTES = 2**20  # of one snapshot
-_SNAPSHOTS = 20  # as many as tune asks for; emad does not know how long the run will be
-_CHECKPOINT_KEEP = 2  # the default, for a daemon that does not say
-_OTHER_SCORED = 7  # EVALUATED_COUNT_MAX and FORMER_BEST_COUNT_MAX of the daemon
+_NOTABLE_BYTES = 2**20  # from this snapshot size on, the cost is logged as a warning
+_SNAPSHOTS = 20  # the count that tune recommends; used for estimates, as the run's length is unknown
+_CHECKPOINT_KEEP = 2  # the default of checkpoint-keep=, for a daemon that does not report it
+_OTHER_SCORED = 7  # the sum of the daemon's EVALUATED_COUNT_MAX and FORMER_BEST_COUNT_MAX
 
 
 def check_interval(posthoc: int | None) -> int | None:
-    """Raises TypeError or ValueError unless it is None or a number of steps."""
+    """Returns `posthoc`. Raises TypeError or ValueError unless it is None or a positive number of steps."""
     if posthoc is None:
         return None
     if isinstance(posthoc, bool) or whole_number(posthoc, "posthoc") < 1:
@@ -35,7 +35,7 @@ def check_interval(posthoc: int | None) -> int | None:
 
 
 def profiles(interval: int | None, main_schedule: str) -> dict[str, str]:
-    """The profiles to add. They copy, freeze and drop what the rules of the main profile do."""
+    """Returns the profiles to add. They inherit the main profile's rules for copying, freezing and dropping tensors."""
     if interval is None:
         return {}
     rules = "".join(
@@ -46,13 +46,13 @@ def profiles(interval: int | None, main_schedule: str) -> dict[str, str]:
 
 
 def is_shard(shown: Mapping[str, Any]) -> bool:
-    """Whether the daemons of several nodes keep a run together. shown: what one of them says of it."""
+    """Returns whether a run is sharded across several nodes, given the result of show() at one of their daemons."""
     return bool(shown.get("attributes", {}).get(MARK, {}).get("nodes", 1) > 1)
 
 
 def report_cost(client: Connection, model: str, interval: int) -> None:
-    """Tells the user what the profiles take of the daemon's memory and disk."""
-    with contextlib.suppress(Error):  # updates report the daemon's trouble
+    """Logs how much memory and disk space the post-hoc profiles cost."""
+    with contextlib.suppress(Error):  # the next update reports a failing daemon
         shown = client.show(model)
         if any(";copy=*;" in profile["specification"] for profile in shown["profiles"] if profile["name"] in LENGTHS):
             warn(
@@ -60,9 +60,9 @@ def report_cost(client: Connection, model: str, interval: int) -> None:
                 UsageWarning,
             )
         size = sum(profile["image_bytes"] for profile in shown["profiles"] if profile["name"] in LENGTHS)
-        # A checkpoint and a version that is kept for a score have all profiles.
+        # Checkpoints and the versions that are kept for scores contain all profiles.
         version = sum(profile["image_bytes"] for profile in shown["profiles"])
-        # The last checkpoint of a finished run stays beside those that checkpoint-keep= counts.
+        # The last checkpoint of a finished run is kept in addition to those that checkpoint-keep= counts.
         checkpoints = version * ((shown.get("checkpoint") or {}).get("keep", _CHECKPOINT_KEEP) + 1)
         sizes = {
             "memory": 2 * size, "peak": 3 * size, "disk": size, "total": _SNAPSHOTS * size + checkpoints,

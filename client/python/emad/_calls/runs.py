@@ -1,4 +1,4 @@
-"""Archived runs, as the daemon lists them in a model's history."""
+"""Finds versions of archived runs in the history that the daemon reports for a model."""
 
 from __future__ import annotations
 
@@ -9,16 +9,16 @@ from .._errors import NoVersionError, VersionError
 
 
 class StoredVersion(NamedTuple):
-    """Where a version of an archived run can be read."""
+    """The model name and profile under which a version of an archived run can be read."""
 
     model: str
-    """The read-only name under which the daemon serves it."""
+    """The read-only name under which the daemon serves the version."""
     profile: str | None
-    """The profile that earned the score, if the version was chosen by one."""
+    """The profile that achieved the score, or None if the version was not chosen by a score."""
 
 
 def find_version(history: Mapping[str, Any], run: str, best: str | None) -> StoredVersion:
-    """Finds the newest version of an archived run, or the one with the best score of that name."""
+    """Returns the newest version of an archived run or, if `best` names a metric, the version with its best score."""
     model = history["model"]
     if "archived" not in history:
         raise VersionError("this daemon is too old to choose among archived runs: upgrade it")

@@ -1,4 +1,4 @@
-"""One version for several processes, during training: rank 0 chooses a step, and all open that one."""
+"""Opens the same version of an EMA on all ranks while training continues. Rank 0 chooses the step."""
 
 from __future__ import annotations
 
@@ -11,29 +11,35 @@ from .._errors import TimeoutError as EmadTimeoutError
 from .._ranks.meeting import warn_if_slow
 from .._view import View
 
-_ADVANCE_SECONDS = 1.0  # for how long the processes wait for a step that the training has not reached
+_ADVANCE_SECONDS = 1.0  # how long the ranks wait for a step that training has not reached yet
 
 
 class _Choice(NamedTuple):
     step: int
     seconds: float
-    """For how long the processes wait for that step."""
+    """How long the ranks wait for the chosen step."""
     is_last: bool
     error: str
 
 
 class _Opened(NamedTuple):
     version: tuple[int, float]
-    """Its number, and when it was published; (0, 0): it could not be opened."""
+    """The version's number and publication time, or (0, 0) if the rank could not open it."""
     error: str
     is_over: bool
-    """Another step would not help."""
+    """Whether the error is fatal, so that trying another step would not help."""
 
 
 def open_view(
     view_of: Callable[..., View], group: Any, wish: dict[str, Any], timeout: float | None, default: float
 ) -> View:
-    """A collective of the group. view_of: Client.view; wish: its arguments but the timeout; default: the client's."""
+    """Opens the same version on all ranks of `group`. This is a collective: all ranks must call it.
+
+    Args:
+        view_of: The bound method Client.view.
+        wish: The arguments for `view_of`, except for the timeout.
+        default: The client's timeout, which applies if `timeout` is None.
+    """
     import torch
 
     def tell_all(mine: Any) -> list[Any]:
@@ -53,7 +59,7 @@ def open_view(
         view, failure = None, None
         try:
             view = view_of(**arguments)
-        except Exception as error:  # noqa: BLE001  # the others wait, and must hear of it
+        except Exception as error:  # noqa: BLE001  # the other ranks are waiting, and must get the error too
             failure = error
         is_over = failure is not None and not isinstance(failure, (NoVersionError, RevokedError, EmadTimeoutError))
         version = (0, 0.0) if view is None else (view.version, view.published)
@@ -70,7 +76,7 @@ def open_view(
 
 
 class _Chooser:
-    """Chooses the step, in the first process."""
+    """Chooses, on rank 0, the step that all ranks try to open next."""
 
     def __init__(self, view_of: Callable[..., View], wish: dict[str, Any], timeout: float | None, default: float):
         self.failure: Error | None = None
@@ -99,5 +105,5 @@ class _Chooser:
         before, self._latest = self._latest, latest
         if before is None or latest <= before:
             return _Choice(latest, left, left == 0, "")
-        # The training is faster than these questions. So all processes ask for the same step before it comes.
+        # Training advances faster than these requests, so all ranks request a future step.
         return _Choice(latest + 2 * (latest - before), min(left, _ADVANCE_SECONDS), left == 0, "")

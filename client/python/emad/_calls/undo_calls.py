@@ -1,4 +1,8 @@
-"""The requests about the note by which the daemon undoes a job's loads. Older daemons raise ProtocolError."""
+"""Sends the requests that let the daemon undo a job's load_state_dict() calls if the job never trains.
+
+The daemon writes an undo record of the runs that a name has. Once no client holds the record and no trainer is
+registered, it restores those runs. Older daemons answer these requests with ProtocolError.
+"""
 
 from __future__ import annotations
 
@@ -11,17 +15,20 @@ from .._connection import Connection, link_of
 
 
 def begin(client: Connection, name: str) -> str:
-    """Has the daemon note what the name is, and holds that note. Returns the run of a new note, or else ""."""
+    """Creates the name's undo record if there is none, and holds it. Returns the run id of a new record, or else ""."""
     return _ask(client, name, abi.EMAD_UNDO_BEGIN)[0]
 
 
 def release(client: Connection, name: str) -> tuple[str, int]:
-    """Lets go of the note, and waits for an undo that is due. Returns the run and its step; "" if the note stays."""
+    """Releases the undo record, and waits for the undo if that is now due.
+
+    Returns the id and step of the name's run. The id is "" if the record still exists.
+    """
     return _ask(client, name, abi.EMAD_UNDO_RELEASE)
 
 
 def cancel(client: Connection, name: str, timeout: float | None) -> None:
-    """Makes the loads so far final."""
+    """Deletes the undo record, which makes the loads so far permanent."""
     _ask(client, name, abi.EMAD_UNDO_CANCEL, timeout=timeout)
 
 

@@ -1,1 +1,1 @@
-"""What the ranks of a job do together, each through its own Client."""
+"""Coordinates the ranks of a distributed job that share one EMA."""

@@ -1,15 +1,14 @@
-"""Copies: the processes of DistributedDataParallel all hold the same weights, and the first one averages them for all.
+"""Shares one EMA among DistributedDataParallel replicas: rank 0 updates it, and the other ranks only read it.
 
-A script may as well make the average in the first process alone, so that nothing here waits for the others. The first leaves
-a note in the store by which the processes have found each other. The others read it, and then the average itself.
+A script may create the EMA on rank 0 alone, so rank 0 never waits for the others. It writes a message (a Note) to
+torch.distributed's key-value store. The other ranks read that note, and then read the EMA from the daemon. If each host
+has its own daemon, the first rank on each host updates a copy of the EMA for the ranks there.
 
-On several hosts with a daemon each, the first process of each host averages for those there: all of them hold the same weights.
+Rank 0 writes another note whenever the values that a read returns change their source: after a load, and once it has
+decided whether to resume the run (see _ema/resume/replicas.py).
 
-The first process leaves a further note whenever reads get something else: after a load, and when it has decided what
-becomes of the run (_ema/resume/replicas.py).
-
-The store may be older than the job: torchrun keeps it while it starts the processes again. A note counts while its
-writer has the EMA.
+The store may be older than the job, because torchrun keeps it when it restarts the ranks. A note is therefore valid
+only while the process that wrote it still has the EMA.
 """
 
 from __future__ import annotations
@@ -40,64 +39,65 @@ from .replica_check import ReplicaCheck
 if TYPE_CHECKING:
     from .._client import Client
 
-_NOTE_SECONDS_MIN = 60.0  # for the first one to come, and from then on for the daemon to make progress
-_OTHER_SECONDS = 5.0  # how much longer a rank waits for its EMA when rank 0 has made as many others
+# The minimum time to wait for rank 0's note. The wait is extended while the daemon makes progress.
+_NOTE_SECONDS_MIN = 60.0
+_OTHER_SECONDS = 5.0  # how much longer to wait for rank 0 once it has created a different EMA instead
 _LOOK_SECONDS = 0.5
-_NOTE_LOOK_SECONDS = 0.05  # between two looks at a note whose writer is not there
-_BEGIN_SECONDS = 0.02  # between two looks at an average that has just been registered, and has no version yet
+_NOTE_LOOK_SECONDS = 0.05  # the interval for polling the store
+_BEGIN_SECONDS = 0.02  # the interval for polling a newly registered EMA that has no version yet
 
-_counts: dict[str, int] = {}  # in this process, of averages and of notes
+_counts: dict[str, int] = {}  # counts the EMAs and notes that this process has seen, by key
 
 
 class Note(NamedTuple):
-    """What the first process says of the average."""
+    """The state of the EMA, which the rank that updates it sends to the other replicas."""
 
     model: str
-    """Its name."""
+    """The name of the EMA."""
     updates: int
-    """Where it begins."""
+    """The EMA's update count when the note was written."""
     schedule: str
     phase: str
-    """The name of a Phase."""
+    """The name of the writer's current Phase, such as "OPEN"."""
     ids: Sequence[Sequence[str]]
     """The run's ids and origins."""
     is_registered: bool
-    """False: the run under the name has other tensors, and the first process has not replaced it yet."""
+    """False while the stored run of this name has different tensors and the writer has not replaced it yet."""
     is_rollback: bool
-    """Whether the run had more updates before. The others must not wait for those steps."""
+    """Whether the run was rolled back. The other ranks must not wait for the discarded steps."""
     stored_step: int = 0
-    """Of the run that the name had."""
+    """The step of the run that was stored under the name when the EMA was created."""
     loads: int = 0
-    """How many states the first process has loaded."""
+    """How many state_dicts the writer has loaded."""
     starts_new: bool | None = None
-    """Whether it has found for a read that a new run will start. None: it has not read."""
+    """Whether the writer expected a new run to start when it read the EMA. None if it has not read the EMA."""
     held: Mapping[str, Any] | None = None
-    """The address of the EMA that it holds in its own memory."""
+    """The shared-memory address of a loaded EMA that the writer keeps in its own memory, if any."""
     may_be_undone: bool = False
-    """The daemon has the loaded EMA only as long as the first process is there."""
+    """Whether the daemon will undo the load if the writer exits now."""
     start: Sequence[str] = ()
     """The address of the shared copy of the constructor's weights."""
     calls: int = 0
-    """How many updates the script has asked for before."""
+    """How often the writer's script has called update() so far."""
     has_failed: bool = False
-    """What the next of these updates had to change has failed."""
+    """Whether a change to the run that the writer's next update requires has failed."""
     every: int | None = None
-    """The value of every=. None: "auto" has not been chosen yet."""
+    """The value of every=, or None while "auto" has not chosen an interval yet."""
 
 
 class Writer(NamedTuple):
-    """Who has left a note."""
+    """Identifies the process that wrote a note."""
 
     instance: int
-    """Of its daemon."""
+    """The instance id of the writer's daemon."""
     host: str
     process: int
-    """As that daemon knows it; -1: it does not."""
+    """The writer's process id as its daemon sees it, or -1 if that is unknown."""
     token: Sequence[str]
-    """The address of shared memory that lives as long as its EMA. That may have given the name back."""
+    """The address of shared memory that exists as long as the writer's EMA object, even if that is not registered."""
 
     def is_there(self, client: Client, model: str) -> bool:
-        """Whether it has the EMA now, as far as this process can tell: that of an earlier start has ended."""
+        """Returns whether the writer still has the EMA. A writer that uses another daemon is assumed to have it."""
         if client.ping().instance != self.instance:
             return True
         with contextlib.suppress(OSError):
@@ -113,7 +113,7 @@ class Writer(NamedTuple):
 
 def _first_of(client: Client, model: str) -> int | None:
     first = client.show(model)["ranks"][0]
-    return int(first["pid"]) if first.get("present", first["attached"]) else None  # an earlier daemon says less
+    return int(first["pid"]) if first.get("present", first["attached"]) else None  # older daemons omit "present"
 
 
 def is_replicated(parameters: Iterable[torch.Tensor]) -> bool:
@@ -125,18 +125,17 @@ def is_replicated(parameters: Iterable[torch.Tensor]) -> bool:
     if world == 1 or not own:
         return False
     wrappers = (one for one in gc.get_objects() if issubclass(type(one), torch.nn.parallel.DistributedDataParallel))
-    groups = (
-        (vars(wrapper).get("process_group"), wrapper) for wrapper in wrappers
-    )  # None if its constructor has failed
+    # A wrapper whose constructor has failed has no process_group.
+    groups = ((vars(wrapper).get("process_group"), wrapper) for wrapper in wrappers)
     of_all_ranks = (wrapper for group, wrapper in groups if group is not None and group.size() == world)
     return any(own <= set(map(id, parameters_in(wrapper))) for wrapper in of_all_ranks)
 
 
 def replicas_of(name: str | None, shapes: Mapping[str, Sequence[int]]) -> Any:
-    """Returns the group that shares an EMA of a model which no wrapper shows to be replicated; None if this process has its own.
+    """Returns the process group that shares the EMA of an unwrapped model, or None if this rank has its own EMA.
 
-    Scripts make the EMA before DistributedDataParallel, or from its ``.module``. A rank shares rank 0's EMA if that has the same name
-    and tensors. Rank 0 never waits, because it may be the only one that makes an EMA.
+    Scripts often create the EMA before DistributedDataParallel, or from its ``.module``. A rank then shares rank 0's
+    EMA if that has the same name and tensors. Rank 0 never waits, because it may be the only rank that creates an EMA.
     """
     if name is None or not (torch.distributed.is_available() and torch.distributed.is_initialized()):
         return None
@@ -149,17 +148,17 @@ def replicas_of(name: str | None, shapes: Mapping[str, Sequence[int]]) -> Any:
         store.add(made, 1)
         store.add(f"emad/made/{number}", 1)
         return torch.distributed.group.WORLD
-    patience = Patience(_NOTE_SECONDS_MIN)  # rank 0 may be waiting for its daemon, to make an earlier EMA
+    patience = Patience(_NOTE_SECONDS_MIN)  # rank 0 may still be waiting for its daemon to create an earlier EMA
     deadline = math.inf
-    # Adding 0 reads a counter without waiting; PyTorch 1.13 has no Store.check(). A RuntimeError: the store has ended with rank 0.
+    # Adding 0 reads a counter without blocking; PyTorch 1.13 has no Store.check(). The store raises RuntimeError once
+    # rank 0, which hosts it, has exited.
     with (
         warn_if_slow("the EMA", lambda: "rank 0, to see whether it makes the same one"),
         contextlib.suppress(RuntimeError),
     ):
         while not store.add(made, 0) and time.monotonic() < deadline and not patience.is_over():
-            if store.add(
-                f"emad/made/{number}", 0
-            ):  # rank 0 has made another EMA in its place, or one of its own before it
+            # Rank 0 has created a different EMA, either instead of this one or just before it.
+            if store.add(f"emad/made/{number}", 0):
                 deadline = min(deadline, time.monotonic() + _OTHER_SECONDS)
             time.sleep(_NOTE_LOOK_SECONDS)
         if store.add(made, 0):
@@ -168,36 +167,42 @@ def replicas_of(name: str | None, shapes: Mapping[str, Sequence[int]]) -> Any:
 
 
 def name_on_this_node(client: Client, name: str) -> str:
-    """Each node of a DDP job keeps a copy of the EMA. Where they share a state directory, only rank 0's has the name itself."""
+    """Returns the name for this node's copy of a DDP job's EMA.
+
+    If nodes share a state directory, only rank 0's copy gets the plain name, and the others get a suffix.
+    """
     is_taken = any(row["model"] == name and (row.get("node") or "job" in row) for row in client.list()["models"])
     return f"{name}+rank{torch.distributed.get_rank()}" if is_taken else name
 
 
 class Copies:
-    """This process among those that hold the same weights."""
+    """Connects this rank with the other DDP replicas that share its EMA."""
 
     def __init__(self, group: Any, name: str):
-        """name: the same in all of them."""
+        """`name` must be the same on all replicas."""
         self.is_first = torch.distributed.get_rank(group) == 0
         self.elsewhere: tuple[Note, Writer] | None = None
-        """Of the first process of all, where this one is the first on another host."""
+        """Rank 0's note and its writer, if this rank updates the copy of the EMA at another host's daemon."""
         first = torch.distributed.get_global_rank(group, 0)
-        # A later average of the same name has notes of its own, because the two may be updated in any order.
+        # A later EMA of the same name gets its own key, because the two may be updated in any order.
         self._key = f"emad/{first}/{count_of(f'{first}/{name}')}/{name}"
         self.check = ReplicaCheck(self._key)
         before = torch.distributed.get_global_rank(group, max(0, torch.distributed.get_rank(group) - 1))
-        self._distance = abs(
-            torch.distributed.get_rank() - before
-        )  # from the replica before; the ranks between them have other shards
-        self._heard = self._key  # of the notes that this process reads
+        # This is the distance in ranks to the previous replica. The ranks in between hold other shards.
+        self._distance = abs(torch.distributed.get_rank() - before)
+        self._heard = self._key  # the key prefix of the notes that this rank reads
         self._store = rendezvous.store()  # a job may destroy its process group before it closes the EMA
-        self._start: Sequence[str] = ()  # as Note.start
-        self._last: tuple[Note, Writer] | None = None  # that was read
-        self._writer: Writer | None = None  # of this process' own notes
+        self._start: Sequence[str] = ()  # the address of the shared copy of the constructor's weights
+        self._last: tuple[Note, Writer] | None = None  # the note that was read last
+        self._writer: Writer | None = None  # identifies this process in the notes that it writes
         self._token: object = None  # keeps Writer.token alive
 
     def share(self, weights: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor] | None:
-        """A copy of the weights, which the first process makes before its first note. None: that has no more use for it. Empty: it is out of reach."""
+        """Returns a copy of the weights in shared memory. The first rank creates it, and the others map it.
+
+        The first rank must call this before it writes its first note. The result is None if that rank has already freed
+        the copy, and empty if this process cannot access it.
+        """
         if self.is_first:
             copy, self._start = shared_copy.create(weights)
             return copy
@@ -211,7 +216,7 @@ class Copies:
         return {name: copy[name] for name in alike if copy[name].shape == weights[name].shape}
 
     def tell(self, client: Client, note: Note) -> None:
-        """Says what the others have to know. Only the first note needs the daemon, which may fail or restart later."""
+        """Writes a note for the other ranks. Only the first note needs the daemon, which may fail or restart later."""
         store, writer = self._store, self._writer
         if store is None:
             return
@@ -227,19 +232,20 @@ class Copies:
             store.add(f"{numbered}/written", 1)  # unlike the note, a counter can be read without waiting
 
     def next_note(self, client: Client) -> Note:
-        """Waits for the next note of the process that averages at this daemon."""
+        """Waits for the next note from the rank that updates the EMA at this rank's daemon."""
         return self._read(client, self._heard)[0]
 
     def unread(self, client: Client) -> Iterator[Note]:
-        """The notes that this process has not read yet. It does not wait, and leaves them unread."""
+        """Yields the notes that this rank has not read yet, without waiting and without marking them as read."""
         store, number = self._store, _counts.get(self._heard, 0) + 1
-        # The store ends with rank 0, and PyTorch would then print a C++ stack trace for each request to it.
+        # The store shuts down when rank 0 exits, and PyTorch then prints a C++ stack trace for each request. So check
+        # first that the writer is still alive.
         try:
             last = self._last
             is_there = store is not None and last is not None and last[1].is_there(client, last[0].model)
             while is_there and store.add(f"{self._heard}/{number}/written", 0):
                 note, writer = _note_at(store, f"{self._heard}/{number}")
-                if not self._is_same_writer(writer):  # of an earlier start
+                if not self._is_same_writer(writer):  # the note is left over from an earlier launch
                     return
                 yield note
                 number += 1
@@ -249,13 +255,16 @@ class Copies:
             return
 
     def take_unread(self, client: Client) -> list[Note]:
-        """The same notes, which then count as read."""
+        """Returns the unread notes, and marks them as read."""
         notes = list(self.unread(client))
         _counts[self._heard] += len(notes)
         return notes
 
     def first_note(self, client: Client) -> Note | None:
-        """What the process that averages at this daemon says. None: this one is the first on its host, whose daemon is another one."""
+        """Waits for the first note from the rank that updates the EMA at this rank's daemon.
+
+        Returns None if this rank must do the updates itself, because it is the first on a host with its own daemon.
+        """
         local_rank, instance = os.environ.get("LOCAL_RANK", os.environ.get("SLURM_LOCALID")), client.ping().instance
         is_first_here = local_rank is None or int(local_rank) < self._distance
         self._heard = self._key if is_first_here else self._key_at(instance)
@@ -272,7 +281,7 @@ class Copies:
         return None
 
     def of_first(self, topic: str, mine: int, seconds: float) -> int:
-        """The number that the first process of all gives for a topic. The first one does not wait, for it may be the only one here."""
+        """Broadcasts rank 0's number `mine` through the store. Rank 0 does not wait, as it may be the only caller."""
         store, key = rendezvous.store(), _next(f"{self._key}/{topic}")
         if store is None:
             raise Error("these processes have no store in which the first one could tell the others")
@@ -293,11 +302,11 @@ class Copies:
         return self._last is not None and bool(writer.token) and writer.token == self._last[1].token
 
     def _key_at(self, instance: int) -> str:
-        """Of the notes for the processes that talk to one daemon."""
+        """Returns the key prefix of the notes for the ranks that use the given daemon."""
         return f"{self._key}/{instance}"
 
     def _read(self, client: Client, key: str) -> tuple[Note, Writer]:
-        """The next note under a key, if its writer is still there."""
+        """Waits for the next note under a key prefix, and returns it with its writer."""
         store, seconds = rendezvous.store(), max(client.timeout, _NOTE_SECONDS_MIN)
         if store is None:
             raise Error(
@@ -308,7 +317,7 @@ class Copies:
             "the average", lambda: "the first process of DistributedDataParallel, which has to make it, too"
         ):
             note, writer = _await_note(client, store, f"{key}/{_counts.get(key, 0) + 1}", seconds, self._is_same_writer)
-        count_of(key)  # only now, because a note that is late is still the next one
+        count_of(key)  # count it only now, so that a retry after a timeout waits for the same note
         self._last = note, writer
         return note, writer
 
@@ -327,7 +336,7 @@ def _await_note(
                     "the first process of DistributedDataParallel, which averages for all, has ended before it made this average: its log "
                     "says why"
                 ) from error
-            # The first process may be waiting for this daemon, or that of its own host, to allocate or load a large model.
+            # Rank 0 may be waiting for this daemon, or for that of its own host, to allocate or load a large model.
             before, work = work, _work_of(client)
             if patience.renew() or (work is not None and work != before):
                 deadline = time.monotonic() + seconds
@@ -343,7 +352,7 @@ def _await_note(
 
 
 def _work_of(client: Client) -> tuple[int, int] | None:
-    """Numbers that change while the daemon allocates, reads or writes. None: it does not answer."""
+    """Returns counters that change while the daemon allocates, reads or writes, or None if it does not answer."""
     try:
         status = client.status()
     except Error:
@@ -357,12 +366,12 @@ def _note_at(store: Any, key: str) -> tuple[Note, Writer]:
 
 
 def _next(key: str) -> str:
-    """Of the notes under a key, which are numbered."""
+    """Returns the next numbered store key under a prefix."""
     return f"{key}/{count_of(key)}"
 
 
 def count_of(key: str) -> int:
-    """How often this process has come to a key, this time included."""
+    """Increments this process's counter for a key, and returns the new value."""
     _counts[key] = count = _counts.get(key, 0) + 1
     return count
 

@@ -1,12 +1,14 @@
-"""A new layout: a run resumes on other nodes, or with its model spread over them in another way.
+"""Reshards an EMA when a run resumes on other nodes, or with its model sharded differently across them.
 
-Each daemon has what its ranks held before. Ahead of the registrations, the first process of each node reads that, the processes exchange
-what other nodes need, and each of these gives its daemon the boxes that its ranks hold now, with all that the average stood at.
+Each daemon stores the slices that its ranks held before. Before training registers, the first rank of each node reads
+those slices, and the ranks exchange them. Each first rank then gives its daemon the slices that the node's ranks hold
+now, together with the EMA's step, counts and metadata.
 
-It registers as two ranks for that. One pushes the values, and the other, which holds nothing, follows when all daemons have theirs.
-Until then every daemon keeps what it had. Behind it the old average stays in its memory until the training registers, which it does
-when all daemons have followed. So if a process or a daemon dies in between, the next start finds one whole average: daemons that have followed go
-back where others have not.
+The handover is a two-phase commit, for which the first rank registers at its daemon as two ranks. One of them pushes
+the values. The other holds no values, and completes the step only after all daemons have received theirs. Each daemon
+keeps its old version in memory until training registers, which happens after all daemons have committed. If a process
+or a daemon dies in between, the next launch still finds one complete EMA, because the daemons that have committed roll
+back if others have not.
 """
 
 from __future__ import annotations
@@ -70,10 +72,14 @@ if TYPE_CHECKING:
 def take_over(
     plan: Plan, client: Client, model: str, resume: str, latest: int | None, former_urls: Sequence[str] = ()
 ) -> str:
-    """A collective where the model lies at several daemons, or did. latest: the average is to be of no later step.
+    """Reshards the stored EMA if necessary, and returns the resume mode with which the ranks must register.
 
-    former_urls: further daemons that may have parts of it. Returns how the registrations resume: where a part is lost, a new average
-    begins, because training can continue without the previous one.
+    If a shard is lost, a new EMA starts unless `resume` is "must", because training can continue without the old one.
+    If the EMA is or was spread over several daemons, this is a collective: all ranks must call it.
+
+    Args:
+        latest: The latest step at which the EMA may resume, or None for any step.
+        former_urls: The URLs of further daemons that may store shards of the EMA.
     """
     try:
         _look_for(plan, client, model, resume, latest, former_urls)
@@ -99,7 +105,7 @@ def _look_for(
     with contextlib.ExitStack() as stack:
         clients = {plan.number: client} if plan.rank == 0 or plan.node_count == 1 else {}
         try:
-            if plan.is_first:  # former daemons have numbers below 0
+            if plan.is_first:  # the daemons in former_urls get negative numbers
                 clients.update(
                     (-1 - i, stack.enter_context(_former(url, link_of(client).timeout)))
                     for i, url in enumerate(former_urls)
@@ -107,20 +113,20 @@ def _look_for(
             own = {
                 number: Node(_average_of(one, model), held if number >= 0 else {}) for number, one in clients.items()
             }
-        except Exception as error:  # noqa: BLE001  # the others wait, and must hear of it
+        except Exception as error:  # noqa: BLE001  # the other ranks are waiting, and must get the error too
             failure = error
         if plan.node_count == 1 and not former_urls:
             average = own[plan.number].average if own else None
             if average is None or average.mark.get("nodes", 1) == 1:
                 plan.keep_id(None if average is None else average.mark.get("id"))
-                return  # a single daemon has all of it; if it does not fit the model, the registration says so
+                return  # One daemon has the whole EMA. If that does not fit the model, registering reports the error.
         if plan.rank != 0:
             own, clients = {}, {}
         _take_over(plan, clients, own, failure, model, resume, latest)
 
 
 def _former(url: str, timeout: float | None) -> Client:
-    """A daemon without a process of this training: one that the library had started has ended with the last of the former ones."""
+    """Connects to a daemon that no rank of this job uses. If emad started it, it may have exited with its last job."""
     try:
         return Client(url, timeout)
     except AwayError as error:
@@ -138,7 +144,10 @@ def _take_over(
     resume: str,
     latest: int | None,
 ) -> None:
-    """clients, own: of the daemons that this process reads, by their numbers."""
+    """Finds the newest complete EMA, and reshards it if some daemon lacks a slice that its ranks hold.
+
+    `clients` and `own` cover the daemons that this rank reads. Their keys are the first ranks of the nodes.
+    """
     nodes = _told(plan, own, failure)
     whole = newest_whole(nodes)
     if not missing_at(nodes, whole):
@@ -186,11 +195,14 @@ def _take_over(
 
 
 def _look_for_common_step(plan: Plan, clients: Mapping[int, Client], model: str, whole: Mapping[int, Average]) -> None:
-    """A collective. LostError: the daemons have no step in common to which they could go back."""
+    """Raises LostError if the daemons have no common step to roll back to.
+
+    This is a collective: all ranks must call it.
+    """
     own = {number: whole[number].step for number in clients if number in whole}
     steps = {average.step for average in whole.values()}
     failure: Exception | None = None
-    while len(steps) > 1:  # each looks for what it has of the earliest of these steps, or of one before
+    while len(steps) > 1:  # each daemon finds its newest stored step up to the earliest of these
         common = min(steps)
         try:
             for number, step in own.items():
@@ -198,27 +210,28 @@ def _look_for_common_step(plan: Plan, clients: Mapping[int, Client], model: str,
                     own[number] = clients[number].rollback(model, common, dry_run=True).step
         except NoVersionError as error:
             failure = LostError(f"the nodes have no step of '{model}' in common: {error}")
-        except Exception as error:  # noqa: BLE001  # the others wait, and must hear of it
+        except Exception as error:  # noqa: BLE001  # the other ranks are waiting, and must get the error too
             failure = error
         plan.hear_failures(failure, "look for a step that all nodes have")
         steps = {step for told in plan.tell_all("the stored steps", list(own.values())) for step in told}
 
 
 def _before_change(client: Client, model: str, average: Average | None) -> Average | None:
-    """What a daemon had before an earlier start gave it a part of another layout, which not all have got."""
+    """Undoes an interrupted resharding at one daemon, and returns the EMA that the daemon has afterwards."""
     if average is None:
         return None
+    # the daemon has no version from before a resharding
     try:
         if client.rollback(model, average.step, before_change=True, dry_run=True).step != average.step:
-            return average  # the training has gone on since
+            return average  # training has continued since the resharding
         client.rollback(model, average.step, before_change=True)
         return _average_of(client, model)
-    except NoVersionError:  # before the earlier start the daemon had nothing
+    except NoVersionError:
         return average
 
 
 def _told(plan: Plan, own: dict[int, Node], failure: Exception | None) -> dict[int, Node]:
-    """A collective: all nodes, by the numbers of their first processes."""
+    """Returns all nodes, keyed by their first ranks. This is a collective: all ranks must call it."""
     plan.hear_failures(failure, "read its part of the average")
     return {number: node for told in plan.tell_all("the former nodes", own) for number, node in told.items()}
 
@@ -248,7 +261,7 @@ def _average_of(client: Client, model: str) -> Average | None:
 
 
 class _Move:
-    """Carries the average from the daemons that have it to those that need parts of it."""
+    """Moves the slices of the EMA from the daemons that store them to the daemons that need them."""
 
     def __init__(
         self,
@@ -264,7 +277,7 @@ class _Move:
         held = nodes[plan.number].held if plan.number in nodes else {}
         self._held = {name: box_of(name, shape) for name, shape in held.items()}
         self._wanted: dict[str, list[tuple[int, NodeBox]]] = {}
-        """By whole tensors: who is to have which boxes."""
+        """Maps each full tensor's name to the slices that are needed, each with the rank that receives it."""
         for rank, node in nodes.items():
             for name, shape in node.held.items():
                 box = box_of(name, shape)
@@ -272,7 +285,7 @@ class _Move:
         self._is_source = plan.number in sources
         self._read_here = {number: client for number, client in clients.items() if number in sources}
         here: dict[str, list[tuple[int, str, NodeBox]]] = {}
-        """By whole tensors: who sends which of his daemon's tensors for it."""
+        """Maps each full tensor's name to its stored slices, as (sending rank, name at the daemon, position)."""
         for rank, average in sources.items():
             for name, shape in average.tensors.items():
                 box = box_of(name, shape)
@@ -282,7 +295,7 @@ class _Move:
         self._parts = here
 
     def carry_out(self) -> None:
-        """A collective."""
+        """Moves all profiles. This is a collective: all ranks must call it."""
         plan, profiles = self._plan, self._source.profiles
         values = {profile: dict(self._read(profile)) for profile in profiles}
         carrier: _Carrier | None = None
@@ -308,7 +321,7 @@ class _Move:
                 carrier.close()
 
     def _read(self, profile: str) -> Iterator[tuple[str, torch.Tensor]]:
-        """A collective. Yields the tensors of one profile that this node's daemon needs."""
+        """Yields the tensors of one profile that this node's daemon needs. All ranks must call it."""
         failure: Exception | None = None
         views: dict[int, View] = {}
         try:
@@ -341,7 +354,7 @@ class _Move:
 
 
 def _shared(part: NodeBox, values: torch.Tensor, wanted: NodeBox) -> list[tuple[NodeBox, torch.Tensor]]:
-    """The values of a part that lie in the wanted box. If that box is empty, an empty tensor still tells its dtype."""
+    """Returns the overlap of a shard with the wanted slice. An empty slice gets an empty tensor, to convey the dtype."""
     if 0 in wanted.extent:
         return [(wanted, values.new_empty(wanted.extent))]
     shared = part.shared_with(wanted.offset, wanted.extent)
@@ -351,7 +364,7 @@ def _shared(part: NodeBox, values: torch.Tensor, wanted: NodeBox) -> list[tuple[
 
 
 class _Rank(Trainer):
-    """Pushes averages alone, and no snapshot to start with."""
+    """A Trainer that pushes only finished EMA values, and no initial weights."""
 
     def join_ballot(self, ballot: int) -> None:
         self._join_ballot(ballot)
@@ -359,7 +372,7 @@ class _Rank(Trainer):
     def push_average(
         self, step: int, values: Mapping[str, torch.Tensor], enclosure: Enclosure | None, wait: bool
     ) -> PushResult:
-        """enclosure: names the profile, and has its counts."""
+        """Pushes the EMA values of one profile. `enclosure` carries the profile's name and update counts."""
         handle = self._begin(values)
         with (
             self._enclosing(handle, enclosure),
@@ -368,24 +381,27 @@ class _Rank(Trainer):
             return self._push(handle, step, _abi.EMAD_PUSH_WAIT if wait else 0, None)
 
     def close(self) -> None:
-        self._disk_check.is_wanted = False  # the training registers next
+        self._disk_check.is_wanted = False  # skip the check, because the job's own trainer registers next
         super().close()
 
     def _start(self, *_arguments: Any) -> None:
         self._note(self.info())
 
     def _tell_warning(self, more: str = "") -> None:
-        pass  # no tensor is resumed by its name, and the averages are pushed next
+        pass  # A warning about tensors that were not resumed would be wrong, because their values are pushed next.
 
 
 def _widest(dtypes: set[torch.dtype]) -> torch.dtype:
-    """A dtype that holds the values of all of these. torch.promote_types() refuses float8, which every wider float holds."""
+    """Returns a dtype that can represent all the given dtypes.
+
+    torch.promote_types() rejects float8, so float8 is left out: every wider float type can represent it.
+    """
     wide = [dtype for dtype in dtypes if "float8" not in str(dtype)]
     return functools.reduce(torch.promote_types, wide) if wide else dtypes.pop() if len(dtypes) == 1 else torch.float32
 
 
 class _Carrier:
-    """Gives a node's daemon its part of the average. For that it registers as two ranks in one process."""
+    """Gives a node's daemon its shard of the EMA, in a two-phase commit for which it registers as two ranks."""
 
     def __init__(
         self,
@@ -398,7 +414,7 @@ class _Carrier:
     ):
         self._source, self._values = source, values
         held = {name: tensor for of_profile in values.values() for name, tensor in of_profile.items()}
-        dtypes = {  # in which the values of all profiles fit
+        dtypes = {  # each dtype must be wide enough for the values of all profiles
             name: _widest({tensors[name].dtype for tensors in values.values() if name in tensors}) for name in held
         }
         absent = {name: torch.zeros((), dtype=dtypes[name]).expand(tensor.shape) for name, tensor in held.items()}
@@ -425,7 +441,7 @@ class _Carrier:
                     "and start again"
                 )
             self._ranks.append(_Rank(client, model, absent, rank=1, pieces={name: [] for name in held}, **options))
-            # With this call the daemon keeps the version before the newest one, to which all go back if another daemon fails.
+            # This makes the daemon keep its previous version, so that all daemons can roll back if one of them fails.
             self._ranks[0].join_ballot(plan.ballot)
             stages = len(client.show(model)["ranks"][0]["stages"])
         except BaseException:
@@ -436,11 +452,11 @@ class _Carrier:
 
     @property
     def round_count(self) -> int:
-        """In how many rounds the profiles go over: a daemon holds only a few of them before it takes them over."""
+        """The number of rounds needed to send all profiles. A daemon has only a few staging buffers for them."""
         return len(self._rounds)
 
     def push(self, number: int) -> None:
-        """Hands the values over, which nobody sees yet."""
+        """Sends the profiles of one round to the daemon. Readers do not see them until follow() is called."""
         for name in self._rounds[number]:
             values = self._values[name]
             self._push(
@@ -450,7 +466,7 @@ class _Carrier:
             )
 
     def follow(self, number: int) -> None:
-        """They are the average from now on."""
+        """Commits the profiles of one round, by completing their step as the second rank."""
         for name in self._rounds[number]:
             self._push(1, name, self._absent)
 

@@ -1,5 +1,6 @@
-"""A file of an average that lies at the daemons of several nodes. The first process writes it, and gets what it lacks from the
-first ones of the other nodes, piece by piece.
+"""Saves an EMA that is sharded across the daemons of several nodes to one file.
+
+Rank 0 writes the file. It receives the other shards piece by piece from the first rank of each node.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ from .._view import View, stored_in
 if TYPE_CHECKING:
     from .shards import Plan
 
-_E4M3_MAX = 464.0  # larger values do not round to 448, the largest that this dtype has, but are cut off to it
+_E4M3_MAX = 464.0  # float8_e4m3fn rounds values up to this to its maximum, 448; larger ones overflow
 
 
 class _Image(NamedTuple):
@@ -46,7 +47,7 @@ class _Image(NamedTuple):
     updates: int
     metadata: dict[str, str]
     tensors: dict[str, tuple[tuple[int, ...], str]]
-    """Shape and dtype by the daemon's name."""
+    """Maps the name of each of the daemon's tensors to its shape and dtype."""
 
 
 class _Tensor(NamedTuple):
@@ -54,7 +55,7 @@ class _Tensor(NamedTuple):
     shape: tuple[int, ...]
     dtype: str
     parts: list[tuple[int, str, NodeBox]]
-    """For each part the rank that sends it, its name at the daemon there, and its place in the whole tensor."""
+    """Each shard's sending rank, its name at that rank's daemon, and its position in the full tensor."""
 
     @property
     def bytes(self) -> int:
@@ -62,17 +63,21 @@ class _Tensor(NamedTuple):
 
 
 class _Piece(NamedTuple):
-    """Consecutive bytes of the file."""
+    """A slice of a tensor that takes up a contiguous byte range of the file."""
 
     box: NodeBox
     byte_count: int
     own: Parts
-    """What this rank sends of it."""
+    """The values that this rank contributes to the piece."""
     overflow_count: int
 
 
 def save(plan: Plan, views: tuple[View, View] | None, path: str | os.PathLike[str], tied_once: bool) -> Exported:
-    """A collective. views: of the first process of each node, as the file is to be and as the average is kept."""
+    """Writes the EMA of all nodes to one file. This is a collective: all ranks must call it.
+
+    The first rank of each node passes two views of its daemon's EMA: one in the file's dtype, and one in the stored
+    dtype, for counting overflows. The other ranks pass None.
+    """
     told = plan.tell_all("the tensors to save", views and _image_of(views[0]))
     images: dict[int, _Image] = {rank: image for rank, image in enumerate(told) if image}
     first = images[0]
@@ -97,12 +102,12 @@ def save(plan: Plan, views: tuple[View, View] | None, path: str | os.PathLike[st
             try:
                 for box, _, own, _ in batch:
                     file.write(cut(box.offset, box.extent, [*own, *parts.get(box.tensor, ())]))
-            except OSError as error:  # the others keep sending until the end
+            except OSError as error:  # raise it later, because the other ranks keep sending
                 failure = error
     try:
         for view in views or ():
             view.check()
-    except Exception as error:  # noqa: BLE001  # all must hear of it
+    except Exception as error:  # noqa: BLE001  # the other ranks are waiting, and must get the error too
         failure = failure or error
     if file is not None and failure is None:
         failure = file.finish()
@@ -127,9 +132,10 @@ def save_parts(
     parts: Mapping[str, Parts], dtype: torch.dtype | None, path: str | os.PathLike[str], metadata: dict[str, str],
     plan: Plan | None,
 ) -> dict[str, int]:  # fmt: skip
-    """Writes tensors that are in this process. Returns how many values have overflowed in each that has any.
+    """Writes tensors from this process's memory, and returns the overflow count of each tensor that has overflows.
 
-    dtype: of floating-point tensors in the file. plan: makes it a collective, in which the first rank gets all parts.
+    Floating-point tensors are cast to `dtype`. If `plan` is given, this is a collective: all ranks must call it, and
+    rank 0 receives all shards and writes the file.
     """
     kinds = {name: (box.shape, values.dtype) for name, ((box, values), *_) in parts.items()}
     if plan is not None:
@@ -153,7 +159,7 @@ def save_parts(
                 overflows[tensor.name] = _overflow_count(values := before.to(dtypes[tensor.name]), before)
                 try:
                     file.write(values)
-                except OSError as error:  # the others keep sending until the end
+                except OSError as error:  # raise it later, because the other ranks keep sending
                     failure = error
         if failure := failure or (None if file is None else file.finish()):
             raise failure
@@ -161,7 +167,7 @@ def save_parts(
 
 
 def _file_order(tensor: _Tensor) -> tuple[int, str]:
-    """Tensors with the longest elements come first, so that all are aligned."""
+    """Sorts the tensors with the largest element size first, so that all tensors are aligned."""
     return -DTYPES[tensor.dtype][1], tensor.name
 
 
@@ -178,14 +184,14 @@ def _image_of(view: View) -> _Image:
 
 
 def _with_ties(metadata: dict[str, str], tied: Mapping[str, str], names: Collection[str]) -> dict[str, str]:
-    """A daemon names the ties between its shards. The file has complete tensors."""
+    """Rewrites the tied-weights metadata to name full tensors. A daemon's metadata names its shards instead."""
     attributes = {key: value for key, value in json.loads(metadata["emad.attributes"]).items() if key != TIED}
     attributes.update({TIED: as_attribute(tied, set(names) - tied.keys())} if tied else {})
     return {**metadata, "emad.attributes": json.dumps(attributes, separators=(",", ":"), ensure_ascii=False)}
 
 
 def _tensors_of(images: dict[int, _Image]) -> list[_Tensor]:
-    """The tensors in the order of the file."""
+    """Returns the full tensors, each with its shards, in the order in which they are written."""
     found: dict[str, _Tensor] = {}
     for rank, image in images.items():
         for key, (shape, dtype) in image.tensors.items():
@@ -217,7 +223,7 @@ def _pieces_of(tensor: _Tensor, rank: int, views: tuple[View, View] | None) -> I
 
 
 def _overflow_count(values: torch.Tensor, before: torch.Tensor) -> int:
-    """How many finite values have become infinite in the file's dtype, or were cut off."""
+    """Counts the finite values that became infinite or were clamped in the cast to the file's dtype."""
     if before.dtype == values.dtype:
         return 0
     if values.dtype == getattr(torch, "float8_e4m3fn", None):
@@ -226,7 +232,7 @@ def _overflow_count(values: torch.Tensor, before: torch.Tensor) -> int:
 
 
 class _File:
-    """A safetensors file, whole or untouched."""
+    """Writes a safetensors file atomically, through a temporary file."""
 
     def __init__(self, path: str | os.PathLike[str], metadata: dict[str, str], tensors: list[_Tensor]):
         self._path = os.fspath(path)

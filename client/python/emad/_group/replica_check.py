@@ -1,7 +1,8 @@
-"""Warns if ranks that share an EMA as replicas have different parameters, as with a library that splits a model without marking it.
+"""Warns if ranks that share an EMA as replicas have different parameters.
 
-At the first updates each rank compares a digest of its parameters with the one that the fastest rank has left in the store. No rank waits
-for another one, so the fastest hears of a difference at a later update, or when it reads the EMA.
+This happens if a library shards a model without marking its parameters. During the first updates, each rank compares a
+digest of its parameters with the one that the fastest rank has written to torch.distributed's store. No rank waits for
+another, so the fastest rank learns of a difference only at a later update, or when it reads the EMA.
 """
 
 from __future__ import annotations
@@ -21,16 +22,21 @@ _UPDATES_MAX = 1024
 _ANSWER_SECONDS = 10.0
 
 Replicated = Mapping[str, list[torch.Tensor]]
-"""Parameters by a label of the ranks that should have them alike."""
+"""Maps a label for a set of ranks to the parameters that should be equal on those ranks."""
 
 
 class ReplicaCheck:
-    """Compares at updates 1, 2, 4 and so on until the parameters have changed: shards may start alike, and a learning rate at 0."""
+    """Compares the replicas' parameters at updates 1, 2, 4 and so on, until the parameters have changed.
+
+    One comparison is not enough, because different shards may be initialized alike and the learning rate may start at
+    0.
+    """
 
     def __init__(self, key: str | None = None) -> None:
-        """key: the same on all ranks that share the EMA. None: there are no others."""
+        """`key` must be the same on all ranks that share the EMA. None disables the check."""
         self._key, self._count = f"{key}/replicas", 0
-        self._next = 0 if key is None or torch.distributed.get_world_size() == 1 else 1  # 0: the check is over
+        # This is the update at which to compare next, or 0 when the check is over.
+        self._next = 0 if key is None or torch.distributed.get_world_size() == 1 else 1
         self._digests: dict[str, int] | None = None
         self._is_unheard = False
         self._last = -1  # the update of the last comparison
@@ -43,10 +49,11 @@ class ReplicaCheck:
             )
 
     def update(self, name: str, step: int, replicated: Callable[[Any], Replicated], target: Any) -> None:
-        """Call it before the target's weights are pushed."""
+        """Counts an update, and compares the parameters if that is due. Call it before the weights are pushed."""
         self._count += 1
         if self._count == self._last + 1 and self._is_unheard and self._count_finished(0) == self._world:
-            self.hear(name)  # the first read may come after the store has ended with rank 0
+            # Check now, because rank 0 and its store may have exited by the time the EMA is first read.
+            self.hear(name)
         if self._count != self._next:
             return
         before, digests = self._digests, {label: _digest(tensors) for label, tensors in replicated(target).items()}
@@ -59,7 +66,7 @@ class ReplicaCheck:
                 self._count_finished(1)
 
     def hear(self, name: str) -> None:
-        """Warns of what slower ranks have found. Call it when the daemon has the latest update."""
+        """Warns if slower ranks have found a difference. Call it once the daemon has the latest update."""
         if self._is_unheard:
             self._is_unheard = False
             self._compare(name, {})
@@ -87,7 +94,7 @@ class ReplicaCheck:
 
 
 def all_parameters(target: Any, places: Iterable[Place]) -> Replicated:
-    """Those of a model that each rank holds whole. places: of an EMA whose updates get no module."""
+    """Returns the parameters of an unsharded model. `places` supplies them if `target` is not a module."""
     places = Places(unwrap(target)).places if isinstance(target, torch.nn.Module) else places
     return {"all": [place.table[place.key] for place in places if not place.is_buffer and place.found() is not None]}
 

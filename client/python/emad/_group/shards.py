@@ -1,10 +1,10 @@
-"""Shards: a model that several processes hold together, each pushing a part of it.
+"""Decides which rank pushes which slice of a sharded model.
 
-Once, when the average is made, the processes tell each other which boxes of which tensors they hold. What several of them
-hold, one pushes. From then on each does so by itself.
+When the EMA is created, the ranks exchange which rectangular slices ("boxes") of which tensors they hold. If several
+ranks hold the same slice, only one of them pushes it. Later updates need no communication between the ranks.
 
-Those who talk to one daemon are a node. Where there are several, each node averages all that its processes hold, and what it
-does not have as a whole has another name there (node_boxes.py).
+The ranks that use one daemon form a node. With several nodes, each daemon averages all the slices that its ranks hold,
+and stores each under a name that gives its position (see _ranks/node_boxes.py).
 """
 
 from __future__ import annotations
@@ -48,35 +48,39 @@ _SAMPLE_COUNT = 8
 
 
 class _Told(NamedTuple):
-    """What a process tells the others."""
+    """The description of a rank's tensors and daemon that it sends to the other ranks."""
 
     name: str
-    """That the average is to have if nobody has given one."""
+    """The EMA name that this rank proposes. All ranks use that of rank 0."""
     error: str
     tensors: dict[str, tuple[tuple[int, ...], torch.dtype, bool, list[tuple[Any, Any]]]]
-    """By name: the whole shape, the dtype, whether it is a buffer, (offset, extent) of the boxes."""
+    """Maps each name to the tensor's full shape, its dtype, whether it is a buffer, and each slice's (offset, extent).
+    """
     daemon: int
-    """The one that it talks to; 0: none."""
+    """The instance id of the rank's daemon, or 0 if the rank could not reach one."""
     mark: str
     host: str
     has_ranges: bool
-    """Of flat parameters: what it has of a tensor may not show how the rest is spread."""
+    """Whether the rank has flat parameters. Its own slice of a tensor may then not show how the rest is sharded."""
     alike: list[list[str]]
-    """The names of each tensor that has several."""
+    """The groups of names that refer to the same tensor (tied weights)."""
     known: set[str]
-    """Those of them that its daemon has already."""
+    """The names of tied weights that the rank's daemon already stores."""
     split: dict[str, int]
-    """Which shard it has of each parameter that is split into plain tensors."""
+    """Maps each parameter that is split into plain tensors (see split.py) to the id of this rank's shard."""
 
 
 Daemon = Callable[[], tuple[int, Collection[str]]]
-"""Says which one this process talks to, and the names of what that has already of the average."""
+"""A function that returns the instance id of this rank's daemon, and the names of the EMA's tensors that it stores."""
 
 
 def _hear_all(
     places: Places, group: Any, name: str, daemon: Daemon, split: Split | None, placement: Placement | None
 ) -> list[_Told]:
-    """A collective: what all processes hold. The arguments are those of Plan."""
+    """Returns the description of every rank, or raises on all ranks if one of them has failed.
+
+    This is a collective: all ranks must call it.
+    """
     error: Exception | None = None
     held: dict[str, Held] = {}
     instance = 0
@@ -84,7 +88,7 @@ def _hear_all(
     try:
         instance, known = daemon()
         held = held_of(places, placement)
-    except Exception as caught:  # noqa: BLE001  # the others wait, and must hear of it
+    except Exception as caught:  # noqa: BLE001  # the other ranks are waiting, and must get the error too
         error = caught
     tensors = _told(held)
     has_ranges = any(one.is_flat for one in held.values())
@@ -109,12 +113,12 @@ def _hear_all(
 
 
 class Plan:
-    """Who pushes what."""
+    """Assigns each slice of a sharded model to the rank that pushes it, and provides collectives among the ranks."""
 
     def __init__(
         self, places: Places, group: Any, name: str, daemon: Daemon, split: Split | None, placement: Placement | None
     ):
-        """A collective of the group; None: of all processes."""
+        """This is a collective: all ranks of `group` must call it. None means the default process group."""
         every = _hear_all(places, group, name, daemon, split, placement)
         self.placement = placement
         _check_split(every)
@@ -127,14 +131,14 @@ class Plan:
         self.node_count = len(nodes)
         self.attributes: dict[str, dict[str, Any]] = {MARK: _mark_of(every, nodes, instance)}
         self.is_marked = len(nodes) > 1
-        """Whether the daemon gets the mark. A single one needs it only to continue a run of several nodes."""
+        """Whether the daemon gets the MARK attribute. A single daemon needs it only to resume a multi-node run."""
         hosts = [next(told.host for told in every if told.daemon == node) for node in nodes]
         self._node_by_rank = [nodes.index(told.daemon) for told in every]
         self._nodes = [f"node {node} ({host})" for node, host in enumerate(hosts)]
         self.ballot = int(every[0].mark, 16)
         self._steps = torch.zeros(STEPS_SHAPE, dtype=torch.float64, device="cpu")
         self.further: dict[str, Held] = {}
-        """What is averaged besides the module's tensors."""
+        """The tensors that are averaged in addition to the module's: the STEPS probe, if there are several nodes."""
         if len(nodes) > 1:
             one = Held(STEPS, STEPS_SHAPE, torch.float64, False, [whole_box(STEPS_SHAPE)], lambda: self._steps)
             self.further[STEPS] = one
@@ -142,7 +146,7 @@ class Plan:
                 told.tensors.update(_told(self.further))
         all_tied = _tied_in(every, ())
         self.tied = _tied_in(every, {name for told in every for name in told.known})
-        """The further names of tied weights, each with the name that the daemons have."""
+        """Maps each alias of a tied weight to the name under which the daemons store that weight."""
         for tied in self.tied:
             for told in every:
                 told.tensors.pop(tied, None)
@@ -151,11 +155,11 @@ class Plan:
 
         whole = _all_tensors(every)
         self.boxes = _boxes_at(here, whole, len(nodes) > 1)
-        """What the daemon's tensors are of the whole ones, by its names."""
+        """Maps the name of each of the daemon's tensors to its position in the full tensor."""
         self.tensors = {key: (box.extent, *whole[box.tensor][1:]) for key, box in self.boxes.items()}
         self.own = _owned(here, self.boxes, whole, self.rank)
-        """Offset and extent of the boxes that this rank pushes, by the daemon's names."""
-        # Names under which the daemon has tied weights once more.
+        """Maps the name of each of the daemon's tensors to the (offset, extent) of the slices that this rank pushes."""
+        # These are the aliases of tied weights that the daemon stores as separate, duplicate tensors.
         self._twice = {name: first for name, first in all_tied.items() if {name, first} <= whole.keys()}
         self._name_tied()
 
@@ -164,12 +168,12 @@ class Plan:
             every[0].mark, rank, [f"rank {one} at {self.node_of(one)}" for one in range(len(every))]
         )
         self.has_ranges = any(told.has_ranges for told in every)
-        """Whether tensors are in flat parameters, as with FSDP1 and ZeRO-3."""
+        """Whether any rank keeps its tensors in flat parameters, as FSDP1 and ZeRO-3 do."""
         self.is_whole_module = every[rank].tensors.keys() == whole.keys() and placement is None
-        """Whether this rank's module has every tensor of the model. A stage of a pipeline does not."""
+        """Whether this rank's module has every tensor of the model. A pipeline stage does not."""
 
     def whole_shapes(self) -> dict[str, tuple[int, ...]]:
-        """The tensors of which this node has shards, by the names that rules and marks refer to."""
+        """Returns the full shapes of the tensors of which this node has shards, by their names in the model."""
         return {self.boxes[key].tensor: self.boxes[key].shape for key in self.tensors}
 
     def _name_tied(self) -> None:
@@ -185,7 +189,7 @@ class Plan:
             )
 
     def reset(self) -> None:
-        """A new average has tied weights once, though the former one may have them under several names."""
+        """Drops the duplicates of tied weights for a new run. The previous run may store them under several names."""
         self.tied.update(self._twice)
         for key in [key for key, box in self.boxes.items() if box.tensor in self._twice]:
             del self.boxes[key], self.tensors[key]
@@ -194,17 +198,18 @@ class Plan:
         self._name_tied()
 
     def node_of(self, rank: int) -> str:
-        """What the node of a process is called in messages; below 0: one of an earlier start."""
+        """Returns the name of a rank's node for messages. A negative rank means a node of an earlier launch."""
         return "a former node" if rank < 0 else self._nodes[self._node_by_rank[rank]]
 
     def await_all(self, what: str, step: int, seconds: float, is_renewed: bool = True) -> None:
-        """Before collectives that a script may begin on some ranks alone: TimeoutError for all of these, and no hang."""
+        """Waits for all ranks, and raises TimeoutError if some do not arrive. See Meeting.await_all()."""
         self._meeting.await_all(what, step, seconds, is_renewed)
 
     def tell_all(self, label: str, mine: Any) -> list[Any]:
-        """A collective: what each process says. It is not for weights, because its buffers have no limit.
+        """Returns the value `mine` of every rank. This is a collective: all ranks must call it.
 
-        label: what the exchange is about. With different labels each rank would misread what the others say.
+        Do not use it for weights, because its buffers have no size limit. `label` names the exchange, so that ranks
+        which have reached different exchanges raise an error instead of misreading each other's values.
         """
         every: list[Any] = [None] * self._all
         with self._meeting.collective():
@@ -218,28 +223,28 @@ class Plan:
         return [told for _, told in every]
 
     def share(self, own: Parts, is_wanted: Callable[[NodeBox], bool]) -> list[tuple[NodeBox, torch.Tensor]]:
-        """A collective for weights, as transfer.share()."""
+        """Offers this rank's shards to all ranks, and returns the wanted ones. All ranks must call it."""
         with self._meeting.collective():
             return transfer.share(own, self._group, is_wanted)
 
     def exchange(self, sent: Mapping[int, Parts]) -> list[tuple[NodeBox, torch.Tensor]]:
-        """A collective for weights, as transfer.exchange()."""
+        """Sends `sent[rank]` to each rank, and returns the shards sent to this rank. All ranks must call it."""
         with self._meeting.collective():
             return transfer.exchange(sent, self._group)
 
     def keep_id(self, average: str | None) -> None:
-        """The parts stay those of the same average, so that those of before fit the new ones."""
+        """Reuses the id of the stored EMA, if it has one, so that its old and new shards still count as one EMA."""
         if average is not None:
             self.attributes[MARK]["id"] = average
             self.is_marked = True
 
     @property
     def is_first(self) -> bool:
-        """Of all processes."""
+        """Whether this is rank 0 of the whole group, and not only of its node."""
         return self.number == 0
 
     def hear_failures(self, error: Exception | None, what: str) -> None:
-        """A collective: a failure of one process is one of all."""
+        """Raises on all ranks if any rank passes an error. This is a collective: all ranks must call it."""
         every = self.tell_all(what, error and (str(error), isinstance(error, LostError)))
         if error is not None:
             raise error
@@ -247,16 +252,19 @@ class Plan:
             raise LostError(text) if is_lost else Error(f"rank {rank} could not {what} at {self.node_of(rank)}: {text}")
 
     def named_by_any(self, names: list[str]) -> list[str]:
-        """A collective: what the processes name, in the same order everywhere."""
+        """Returns the sorted union of all ranks' names. This is a collective: all ranks must call it."""
         return sorted({name for named in self.tell_all("names of tensors", names) for name in named})
 
     @property
     def has_scattered(self) -> bool:
-        """Whether several nodes have flat parameters."""
+        """Whether the job has several nodes and uses flat parameters."""
         return self.node_count > 1 and self.has_ranges
 
     def scattered(self, shapes: Mapping[str, tuple[int, ...]]) -> list[str]:
-        """Those tensors that not all nodes have as a whole. A collective where several nodes have flat parameters."""
+        """Returns the names of the tensors that some node does not hold in full, or [] unless `has_scattered`.
+
+        If `has_scattered` is true, this is a collective: all ranks must call it.
+        """
         if not self.has_scattered:
             return []
         boxes: dict[str, list[tuple[Any, Any]]] = {name: [] for name in shapes}
@@ -268,19 +276,19 @@ class Plan:
     def gathered(
         self, names: list[str], parts: Mapping[str, list[Any]], failure: Exception | None
     ) -> Iterator[tuple[str, list[Any]]]:
-        """A collective: of each of these tensors what all processes have."""
+        """Yields each name with all ranks' shards of that tensor. This is a collective: all ranks must call it."""
         if names:
             self.hear_failures(failure, "read its part of the average")
         for name in names:
             yield name, self.share(parts.get(name, []), lambda _: True)
 
     def begin_step(self, step: int | None) -> None:
-        """What is pushed next is of that step. None: nobody knows of which."""
+        """Sets the STEPS probe tensor for the step that is pushed next, or to zero if that step is unknown (None)."""
         if self.further:
             self._steps.copy_(torch.tensor(0 if step is None else steps_at(step), dtype=torch.float64, device="cpu"))
 
     def options(self) -> dict[str, Any]:
-        """What the registration says of it."""
+        """Returns the Trainer options that describe this rank's share of the node's tensors."""
         pieces: dict[str, Any] = {}
         for name, (shape, _, _) in self.tensors.items():
             begin = self.boxes[name].offset
@@ -290,7 +298,7 @@ class Plan:
         return {"rank": self.rank, "world": self.world, "pieces": pieces, "buffers": buffers}
 
     def start(self, values: Mapping[str, list[torch.Tensor]]) -> dict[str, Any]:
-        """What a registration begins with: the values of the boxes that are pushed."""
+        """Returns the initial tensors for a Trainer, with placeholders for those that this rank does not push."""
         start: dict[str, Any] = {}
         for name, (shape, dtype, _) in self.tensors.items():
             boxes = values.get(name, [])
@@ -300,16 +308,16 @@ class Plan:
 
 
 class _Member(NamedTuple):
-    """A box that this process pushes."""
+    """A slice that this rank pushes."""
 
     place: Place
     own_name: str
-    """The canonical name of the module's tensor that has it."""
+    """The canonical name of the module's tensor that contains the slice."""
     box: Box
 
 
 class ShardPlaces:
-    """As Places, of the boxes that this process pushes."""
+    """Offers the interface of Places (references to a module's tensors) for the slices that this rank pushes."""
 
     def __init__(self, plan: Plan, whole: Places):
         self.module = whole.module
@@ -336,7 +344,7 @@ class ShardPlaces:
             self.places += (member.place for member in members)
 
     def _pushed(self, name: str, tensor: str) -> list[tuple[str, Box]]:
-        """Of the boxes that this process holds of a daemon's tensor, those that it pushes."""
+        """Returns the slices of the daemon's tensor `name` that this rank pushes, each with its local tensor's name."""
         boxes = {(box.offset, box.extent): (own_name, box) for own_name, (_, _, box) in self._by_key[tensor]}
         try:
             return [boxes[key] for key in self._plan.own.get(name, [])]
@@ -352,7 +360,7 @@ class ShardPlaces:
         )
 
     def replicated(self) -> dict[str, list[torch.Tensor]]:
-        """This rank's values of the parameters in Plan.replicated."""
+        """Returns this rank's values of the parameters that other ranks hold too (Plan.replicated)."""
 
         def values(key: str) -> list[torch.Tensor]:
             boxes = {part.box.offset: (name, part.box) for name, part in self._by_key.get(key, ()) if name in self.held}
@@ -361,7 +369,10 @@ class ShardPlaces:
         return {label: [one for key in keys for one in values(key)] for label, keys in self._plan.replicated.items()}
 
     def values_of(self, state: Mapping[str, torch.Tensor]) -> dict[str, Any]:
-        """A collective: a state's values for what this process pushes; the model's own where the state has none."""
+        """Returns the slices that this rank pushes, taken from `state`, or from the model if `state` lacks a tensor.
+
+        This is a collective: all ranks must call it.
+        """
         values = {}
         if self._plan.placement is not None:
             self._check_own_shards(state)
@@ -376,7 +387,7 @@ class ShardPlaces:
         return values
 
     def pushed_of(self, state: Mapping[str, torch.Tensor]) -> dict[str, list[torch.Tensor]]:
-        """What this process pushes, out of its daemon's tensors."""
+        """Cuts the slices that this rank pushes out of `state`, which holds the daemon's tensors."""
         found: dict[str, list[torch.Tensor]] = {}
         for name, members in self._members.items():
             begin = self._plan.boxes[name].offset
@@ -385,12 +396,16 @@ class ShardPlaces:
         return found
 
     def _check_own_shards(self, state: Mapping[str, torch.Tensor]) -> None:
-        """A collective. Megatron's shards look alike, so only equal values show that all have loaded the same."""
+        """Raises ManifestError if several ranks have loaded the same rank's shards.
+
+        Megatron's shards have the same names and shapes on all ranks, so only equal values reveal this mistake. This is
+        a collective: all ranks must call it.
+        """
         mine = {}
         for name, held in self.held.items():
             if name in state and len(held.shape) > 1:
                 given, own = (one.detach().flatten()[:_SAMPLE_COUNT].tolist() for one in (state[name], held.own()))
-                if given != own and len(set(given)) > 1:  # layers may be initialized alike
+                if given != own and len(set(given)) > 1:  # constant values may just be the initialization
                     mine[name] = [(part.key, part.box.offset) for part in held.placed], given
         for other in self._plan.tell_all("samples of the shards", mine):
             names = [name for name in mine if name in other and mine[name][0] != other[name][0]]
@@ -401,7 +416,10 @@ class ShardPlaces:
                 )
 
     def _gathered(self, state: Mapping[str, torch.Tensor]) -> dict[str, list[torch.Tensor]]:
-        """Values of tensors that the state spreads in another way than the model: all processes put one after the other together."""
+        """Returns this rank's slices of the tensors that `state` shards differently from the model.
+
+        These tensors are gathered in full, one at a time. This is a collective: all ranks must call it.
+        """
         names: dict[str, list[str]] = {}
         for name in self._members:
             names.setdefault(self._plan.boxes[name].tensor, []).append(name)
@@ -421,7 +439,7 @@ class ShardPlaces:
 
 
 class _Table:
-    """Stands for a module's table, where a place is one box of what the process holds."""
+    """Imitates a module's dict of parameters, so that a Place can refer to one slice of a local tensor."""
 
     def __init__(self, held: Held, box: Box):
         self._held = held
@@ -435,7 +453,7 @@ class _Table:
         own = self._held.own()
         if self._is_all:
             return own
-        # The same object as long as it is the same memory, so that a second reading need not look closer.
+        # Return the same view object while the memory is unchanged, so that the next update can skip its checks.
         if self._own is not own or self._address != own.data_ptr():
             self._own, self._address = own, own.data_ptr()
             self._part = self._box.in_own(own.detach())
@@ -449,24 +467,26 @@ class _Table:
 
 
 def _told(held: Mapping[str, Held]) -> dict[str, tuple[tuple[int, ...], torch.dtype, bool, list[tuple[Any, Any]]]]:
-    """As _Told.tensors."""
+    """Returns the full shape, dtype, buffer flag and local slices of each tensor, for _RankInfo.tensors."""
     found = {}
     for key, parts in by_key(held).items():
         one, shape = (held[parts[0][0]], parts[0][1].shape) if parts else (held[key], held[key].shape)
-        boxes = dict.fromkeys((part.box.offset, part.box.extent) for _, part in parts)  # tied weights have the same
+        # Tied weights list the same slice several times, so remove duplicates.
+        boxes = dict.fromkeys((part.box.offset, part.box.extent) for _, part in parts)
         found[key] = shape, one.dtype, one.is_buffer, list(boxes)
     return found
 
 
 def _mark_of(every: list[_Told], daemons: list[int], own: int) -> dict[str, Any]:
-    """The attribute by which readers match this node's shard with those of the others."""
+    """Returns the MARK attribute, by which readers match this node's shard with those of the other nodes."""
     held: dict[int, set[tuple[str, Any]]] = {daemon: set() for daemon in daemons}
     for told in every:
         held[told.daemon].update((name, box) for name, (*_, boxes) in told.tensors.items() for box in boxes)
-    shards = list(dict.fromkeys(map(frozenset, held.values())))  # replicas hold the same boxes
+    shards = list(dict.fromkeys(map(frozenset, held.values())))  # replicas hold the same slices
     launch = every[0].mark
+    # keep_id() replaces this id when a run is resumed.
     return {
-        "id": launch,  # until keep_id() replaces it
+        "id": launch,
         "node": daemons.index(own),
         "nodes": len(daemons),
         "launch": launch,
@@ -476,7 +496,7 @@ def _mark_of(every: list[_Told], daemons: list[int], own: int) -> dict[str, Any]
 
 
 def _all_tensors(every: list[_Told]) -> dict[str, tuple[tuple[int, ...], torch.dtype, bool]]:
-    """Those of all processes, in the same order everywhere: stages of a pipeline hold different ones."""
+    """Returns the tensors of all ranks, in the same order on each rank. Pipeline stages hold different tensors."""
     found: dict[str, tuple[tuple[int, ...], torch.dtype, bool]] = {}
     for rank, told in enumerate(every):
         for name, (shape, dtype, is_buffer, _) in told.tensors.items():
@@ -489,7 +509,7 @@ def _all_tensors(every: list[_Told]) -> dict[str, tuple[tuple[int, ...], torch.d
 
 
 def _check_split(every: list[_Told]) -> None:
-    """Raises if different shards would be taken for the same box of a tensor."""
+    """Raises if ranks with different shards of a split parameter would be mistaken for replicas of each other."""
     shards: dict[tuple[str, Any], int] = {}
     for told in every:
         for name, shard in told.split.items():
@@ -500,7 +520,7 @@ def _check_split(every: list[_Told]) -> None:
 
 
 def _replicated(every: list[_Told], rank: int) -> dict[str, list[str]]:
-    """The parameters of which other ranks hold the same boxes as this one, by a label of those ranks."""
+    """Returns the parameters of which other ranks hold the same slices, grouped by a hex bitmask of those ranks."""
     found: dict[tuple[int, ...], list[str]] = {}
     for name, own in sorted(every[rank].tensors.items()):
         if own[3] and not own[2]:
@@ -511,7 +531,10 @@ def _replicated(every: list[_Told], rank: int) -> dict[str, list[str]]:
 
 
 def _tied_in(every: list[_Told], known: Collection[str]) -> dict[str, str]:
-    """Names that no daemon needs, each with the one that counts: all processes that hold it say that it is the same tensor."""
+    """Maps each alias of a tied weight that no daemon needs to store to the name that is stored.
+
+    An alias counts only if the two names are tied on every rank that holds the alias.
+    """
     alike = {tuple(names): None for told in every for names in told.alike}
 
     def agree(name: str, first: str) -> bool:
@@ -521,7 +544,7 @@ def _tied_in(every: list[_Told], known: Collection[str]) -> dict[str, str]:
 
 
 def _boxes_at(node: list[_Told], whole: Mapping[str, Any], is_part: bool) -> dict[str, NodeBox]:
-    """What a node's daemon has. is_part: others have the rest."""
+    """Returns the slices that a node's daemon stores, by name. `is_part` means that there are other nodes."""
     found: dict[str, NodeBox] = {}
     for tensor, (shape, _, _) in whole.items():
         holders = [told.tensors[tensor][3] for told in node if tensor in told.tensors]
@@ -530,7 +553,7 @@ def _boxes_at(node: list[_Told], whole: Mapping[str, Any], is_part: bool) -> dic
         if not is_part:
             held = [(begin, shape)]
         elif holders and not held and shape:
-            held = [(begin, begin)]  # so that its average has the same dtype everywhere
+            held = [(begin, begin)]  # an empty slice gives the tensor's EMA the same dtype on all nodes
         for offset, extent in joined(held):
             box = NodeBox(tensor, shape, offset, extent)
             found[box.name] = box
@@ -540,7 +563,10 @@ def _boxes_at(node: list[_Told], whole: Mapping[str, Any], is_part: bool) -> dic
 def _owned(
     node: list[_Told], boxes: Mapping[str, NodeBox], whole: Mapping[str, Any], rank: int
 ) -> dict[str, list[tuple[Any, Any]]]:
-    """What this rank pushes. Those who hold the same weights share them out; buffers are the first one's."""
+    """Returns the (offset, extent) of the slices that this rank pushes, by the daemon's tensor names.
+
+    A parameter slice that several ranks hold goes to the least loaded one. A buffer goes to the first one.
+    """
     load = [0] * len(node)
     own: dict[str, list[tuple[Any, Any]]] = {}
     for name, part in boxes.items():

@@ -1,4 +1,4 @@
-"""A copy of tensors that the ranks of a node share. One in each of DDP's replicas could exhaust the node's memory."""
+"""Copies tensors into memory that the ranks of a node share. A copy per DDP replica could exhaust host memory."""
 
 from __future__ import annotations
 
@@ -25,18 +25,17 @@ Tensors = dict[str, torch.Tensor]
 
 
 def create(values: Mapping[str, torch.Tensor], kind: str = "copy") -> tuple[Tensors, Sequence[str]]:
-    """Returns the copy, and its address for attach(). Both are empty if there is no shared memory for it.
+    """Returns the copy, and its address for attach(). Both are empty if shared memory cannot be allocated.
 
-    The memory has the tensors, and behind them a JSON list of where each is. Tied weights share their place.
+    The memory holds the tensors, followed by a JSON list of their positions. Tied weights are stored once.
     """
     sizes = {memory_key(one): one.numel() * one.element_size() for one in values.values()}
     *starts, end = itertools.accumulate((size + -size % _ALIGNMENT for size in sizes.values()), initial=0)
     spans = {key: (start, start + size) for (key, size), start in zip(sizes.items(), starts)}
     rows = [(name, *spans[memory_key(one)], str(one.dtype), one.shape) for name, one in values.items()]
     layout, label = json.dumps(rows).encode(), f"emad-{kind}-{secrets.token_hex(8)}"
-    descriptor = ctypes.CDLL(None, use_errno=True).memfd_create(
-        label.encode(), _MFD_CLOEXEC
-    )  # conda's Python may lack os.memfd_create
+    # Call libc directly, because conda's Python may lack os.memfd_create.
+    descriptor = ctypes.CDLL(None, use_errno=True).memfd_create(label.encode(), _MFD_CLOEXEC)
     with contextlib.suppress(OSError), contextlib.ExitStack() as opened:
         os.fchmod(descriptor, 0o600)
         opened.callback(os.close, descriptor)
@@ -54,12 +53,13 @@ def create(values: Mapping[str, torch.Tensor], kind: str = "copy") -> tuple[Tens
 
 
 def attach(address: Sequence[str]) -> Tensors:
-    """Maps another process' copy. Raises OSError if it is out of reach, and LookupError if it has been freed."""
+    """Maps another process's copy. Raises OSError if it is inaccessible, and LookupError if it has been freed."""
     if not address or address[0] != _scope():
         raise OSError("the copy is on another host, or in another container")
     _, path, label, end = address
     with contextlib.suppress(FileNotFoundError), contextlib.ExitStack() as opened:
-        descriptor = os.open(path, os.O_PATH)  # the number may belong to another file by now, which must not be opened
+        # Use O_PATH, because the descriptor number may belong to another file by now, which must not be opened.
+        descriptor = os.open(path, os.O_PATH)
         opened.callback(os.close, descriptor)
         if label in os.readlink(own := f"/proc/self/fd/{descriptor}"):
             with open(own, "rb") as file:
@@ -68,18 +68,21 @@ def attach(address: Sequence[str]) -> Tensors:
 
 
 def of_all(shards: Mapping[str, torch.Tensor], gather: Callable[[str, Any], list[Any]]) -> Tensors:
-    """A collective: each rank copies its shards. Returns the copies of all ranks that are within reach."""
+    """Copies this rank's shards into shared memory, and returns them with those of all ranks that it can access.
+
+    This is a collective: all ranks must call it.
+    """
     own, address = create(shards)
     others: Tensors = {}
     for its_address in gather("the addresses of the copies", address):
         with contextlib.suppress(OSError, LookupError):
             others.update(attach(its_address))
-    gather("the copies are mapped", None)  # no rank frees its own before that
+    gather("the copies are mapped", None)  # this barrier keeps each copy alive until all ranks have mapped it
     return {**others, **own}
 
 
 def _scope() -> str:
-    """It is the same in the processes that can share a copy."""
+    """Returns a string that is equal in processes that can share memory: the host name and the PID namespace."""
     return f"{socket.gethostname()} {os.readlink('/proc/self/ns/pid')}"
 
 

@@ -1,7 +1,8 @@
-"""Parameters that DeepSpeed or Megatron split into plain tensors, which have the same name and shape on all ranks.
+"""Detects parameters that DeepSpeed or Megatron split into plain tensors of the same name and shape on all ranks.
 
-Their attributes say that they are split, but not where a shard belongs in the whole model. A Megatron model does, so
-under one name its shards are one EMA. Otherwise each shard needs an EMA of its own.
+The attributes of such a parameter show that it is split, but not where its shard belongs in the full tensor. A Megatron
+model does provide the positions, so its shards form one EMA if all ranks use the same name. In all other cases, each
+shard needs its own EMA.
 """
 
 from __future__ import annotations
@@ -21,9 +22,9 @@ from .._ranks.boxes import is_dtensor
 from .._ranks.meeting import warn_if_slow
 from .copies import count_of, is_replicated
 
-_WAIT_SECONDS = (
-    30.0  # for the names of the other ranks, which may create no EMA at all. A rank that comes later is still refused.
-)
+# The time to wait for the EMA names of the other ranks, which may create no EMA at all. A rank that arrives later with
+# a conflicting name still gets an error.
+_WAIT_SECONDS = 30.0
 _POLL_SECONDS = 0.05
 
 
@@ -34,11 +35,14 @@ class Split(NamedTuple):
     replicas: Any
     """The process group of the ranks with the same shard, if a wrapper knows it."""
     shard: int
-    """The first of these ranks."""
+    """The id of the shard, which is the lowest global rank known to hold it."""
 
 
 def split_of(model: torch.nn.Module | None, places: Iterable[Place] = ()) -> Split | None:
-    """None if no parameter is split. model: with its wrappers. places: the parameters of an EMA that has no model."""
+    """Returns this rank's split parameters, or None if there are none.
+
+    Pass `model` with its wrappers. For an EMA that has no model, pass its parameters as `places`.
+    """
     if not (torch.distributed.is_available() and torch.distributed.is_initialized()):
         return None
     found: list[tuple[str, Any, Any]] = [(place.name, None, place.found()) for place in places]
@@ -52,9 +56,8 @@ def split_of(model: torch.nn.Module | None, places: Iterable[Place] = ()) -> Spl
         return None
     experts = {getattr(one, "group_name", None) for one in marked.values() if _is_expert(one)}
     if experts:
-        groups = (
-            None if model is None else getattr(unwrap(model), "expert_data_parallel_group", None)
-        )  # of DeepSpeed's engine
+        # expert_data_parallel_group is an attribute of DeepSpeed's engine.
+        groups = None if model is None else getattr(unwrap(model), "expert_data_parallel_group", None)
         replicas = groups.get(experts.pop()) if isinstance(groups, dict) and len(experts) == 1 else None
     else:
         replicas = None if model is None else data_parallel_group(model)
@@ -68,7 +71,7 @@ def split_of(model: torch.nn.Module | None, places: Iterable[Place] = ()) -> Spl
 
 
 def has_one_name(name: str) -> bool:
-    """Whether all ranks create an EMA of this name. They get the same answer, also if some create none."""
+    """Returns whether all ranks create an EMA of this name. All callers get the same answer, even if some are absent."""
     store, rank, world = rendezvous.store(), torch.distributed.get_rank(), torch.distributed.get_world_size()
     if store is None or world == 1:
         return world == 1
@@ -88,7 +91,11 @@ def has_one_name(name: str) -> bool:
 
 
 def refuse_early(parameters: Sequence[torch.Tensor], names: Sequence[str] | None, name: str | None) -> None:
-    """As claim(), for an EMA that registers later. A mark alone is no reason yet: DDP may still prove the parameter to be replicated."""
+    """Raises if different shards use one name, as claim() does, for an EMA that registers later.
+
+    Without Megatron, only expert parameters are checked. A tensor-parallel attribute is not enough at this point,
+    because a DDP wrapper that is created later may show that the parameter is replicated.
+    """
     table = {
         names[index] if names else str(index): one
         for index, one in enumerate(parameters)
@@ -109,7 +116,10 @@ def _is_expert(parameter: Any) -> bool:
 
 
 def _is_slice(parameter: Any, layer: Any) -> bool:
-    """Megatron and Transformer Engine also mark the layers of a job without tensor parallelism."""
+    """Returns whether tensor parallelism really splits a parameter.
+
+    Megatron and Transformer Engine set the attribute even in a job without tensor parallelism.
+    """
     if not (getattr(parameter, "tensor_model_parallel", False) or getattr(parameter, "model_parallel", False)):
         return False
     if (megatron := _megatron()) is not None:

@@ -1,5 +1,6 @@
-"""The nodes of a training read their average together. Each daemon averages its own part, and knows nothing of the others. So the
-processes tell each other which steps their daemons have.
+"""Lets the nodes of a job agree on the step at which they read or resume a sharded EMA.
+
+Each daemon averages its own shard and knows nothing of the others, so the ranks exchange their daemons' steps.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ _START_SECONDS = 60.0  # how long a daemon may take to publish the first version
 
 
 class Registration(Protocol):
-    """What begin() needs of a rank's trainer."""
+    """The members of a rank's Trainer that begin() uses."""
 
     last_step: int
 
@@ -33,22 +34,27 @@ class Registration(Protocol):
 
 
 def begin(plan: Plan, trainer: Registration, timeout: float) -> None:
-    """All ranks say that this average is a part: the daemon then keeps the version before the newest one, to which the others may
-    have to go back. RefusedError: the start was refused.
+    """Waits for the first version, and then informs the daemon that its EMA is one shard of several.
+
+    The daemon then keeps its previous version too, because other nodes may lag behind by a step. All ranks must call
+    this. Raises RefusedError if the daemon has rejected the initial weights.
     """
     with warn_if_slow("the average", lambda: trainer.waits_for() or "the daemon of this host"):
         try:
             trainer.flush(max(timeout, _START_SECONDS))
         except TimeoutError:
-            trainer.flush()  # goes on as long as the daemon makes progress
-    plan.begin_step(
-        trainer.last_step
-    )  # a node that went back may still stand at a later step, and take the first weights for others
+            trainer.flush()  # keeps waiting as long as the daemon makes progress
+    # Set the STEPS probe, because a node that has rolled back may still be at a later step, and would mistake the
+    # initial weights for different ones.
+    plan.begin_step(trainer.last_step)
     trainer.join_ballot(plan.ballot)
 
 
 def common_step(steps: Collection[int | None]) -> int | None:
-    """The step that all nodes must go back to; None if they agree. steps: of each rank's run, None where it has just started."""
+    """Returns the step to which all nodes must roll back, or None if they already agree.
+
+    `steps` has the step of each rank's run, or None for a run that has just started.
+    """
     if len(set(steps)) == 1:
         return None
     if None in steps:
@@ -65,7 +71,7 @@ def _standing_of(node: str, client: Client, model: str, profile: str, refusal: s
     except SystemCallError as error:
         if error.errno != errno.ENOENT:
             raise
-        # A run that has grown from one node gets that tensor there only with its next update.
+        # A run that began on a single node gets the STEPS tensor on that node only with its next update.
         view = client.view(model, profile, tensors=[], part=True)
     with view:
         steps = tuple(view.tensor(STEPS).tolist()) if STEPS in view else ()
@@ -73,15 +79,16 @@ def _standing_of(node: str, client: Client, model: str, profile: str, refusal: s
 
 
 def choose_step(plan: Plan, client: Client, model: str, profile: str, refusal: str, failure: Exception | None) -> int:
-    """A collective: the newest step that all nodes have; where a daemon has that no more, its own newest one.
+    """Returns the newest step that all nodes have reached, or this daemon's newest step if it has dropped that one.
 
-    failure: why this process cannot read. All hear of it, of refused weights, and of parts that are younger than others.
+    This is a collective: all ranks must call it. If any rank passes a `failure`, all ranks raise. All ranks warn if a
+    daemon has rejected weights, or if the shards have averaged different steps.
     """
     mine = Standing(plan.node_of(plan.number))
     if failure is None:
         try:
             mine = _standing_of(mine.node, client, model, profile, refusal)
-        except Exception as error:  # noqa: BLE001  # the others wait, and must hear of it
+        except Exception as error:  # noqa: BLE001  # the other ranks are waiting, and must get the error too
             failure = error
     text = "" if failure is None else str(failure) or type(failure).__name__
     every: list[tuple[Standing, str]] = plan.tell_all("the steps of the nodes", (mine, text))
@@ -90,7 +97,7 @@ def choose_step(plan: Plan, client: Client, model: str, profile: str, refusal: s
     for part, text in every:
         if text:
             raise Error(f"{part.node} cannot read its part of the average '{model}': {text}")
-    parts = list(dict.fromkeys(part for part, _ in every))  # processes of one node say the same
+    parts = list(dict.fromkeys(part for part, _ in every))  # the ranks of one node report the same values
     warn_differences(model, parts)
     common = min(part.step for part in parts)
     if mine.step > common:

@@ -1,4 +1,4 @@
-"""Which daemons have an average together, of what there is at all of them when a training starts."""
+"""Finds the daemons whose shards together form a complete EMA when a job starts."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Profile(NamedTuple):
 
 
 class Average(NamedTuple):
-    """The newest version at a node's daemon."""
+    """Describes the newest version of the EMA at one node's daemon."""
 
     mark: dict[str, Any]
     attributes: dict[str, Any]
@@ -32,21 +32,24 @@ class Average(NamedTuple):
     step: int
     updates: int
     steps: list[float]
-    """The values of node_boxes.STEPS, which show of which steps the average is. Empty if a single daemon had it."""
+    """The EMA of the STEPS probe tensor, which shows which steps were averaged. Empty for a single-node run."""
     profiles: dict[str, Profile]
     tensors: dict[str, Shape]
 
 
 class Node(NamedTuple):
-    """What the first process of a node tells the others."""
+    """The description of a node that its first rank sends to the other ranks."""
 
     average: Average | None
     held: dict[str, Shape]
-    """The tensors that its daemon is to have."""
+    """The shapes of the slices that the node's ranks hold now, and that its daemon therefore needs."""
 
 
 def missing_at(nodes: Mapping[int, Node], whole: Mapping[int, Average] | None) -> list[tuple[int, str]]:
-    """The tensors that daemons lack although another daemon has values of them. whole: the daemons whose values count, if that is known."""
+    """Returns (node, name) for each slice that a daemon needs but lacks, if any daemon stores values of that tensor.
+
+    If `whole` is given, only the daemons in it count as having valid slices.
+    """
     known = _tensors_of([node.average for node in nodes.values() if node.average is not None])
     found = []
     for number, node in nodes.items():
@@ -63,17 +66,17 @@ def missing_at(nodes: Mapping[int, Node], whole: Mapping[int, Average] | None) -
 
 
 def _tensors_of(averages: Iterable[Average]) -> set[str]:
-    """The names of the whole tensors of which these averages have parts."""
+    """Returns the names of the full tensors of which these EMAs have slices."""
     return {box_of(name, shape).tensor for average in averages for name, shape in average.tensors.items()}
 
 
 def _held_tensors(nodes: Mapping[int, Node]) -> set[str]:
-    """The whole tensors of the model that is to be averaged."""
+    """Returns the names of the full tensors of the current model."""
     return {box_of(name, shape).tensor for node in nodes.values() for name, shape in node.held.items()}
 
 
 def _groups(nodes: Mapping[int, Node]) -> list[dict[int, Average]]:
-    """Groups of daemons. Those of a group have parts of the same average."""
+    """Groups the daemons by the EMA of which they store shards. Daemons with an unfinished resharding are left out."""
     groups: dict[Any, dict[int, Average]] = {}
     for number, node in nodes.items():
         if node.average is not None and UNFINISHED not in node.average.metadata:
@@ -82,7 +85,10 @@ def _groups(nodes: Mapping[int, Node]) -> list[dict[int, Average]]:
 
 
 def newest_whole(nodes: Mapping[int, Node]) -> dict[int, Average] | None:
-    """The daemons that have the newest whole average together. Others may have stood still since an earlier start."""
+    """Returns the daemons that together store the newest complete EMA, or None if there is no complete one.
+
+    Other daemons may have stale shards from an earlier launch.
+    """
     best: dict[int, Average] | None = None
     held = _held_tensors(nodes)
     for group in _groups(nodes):
@@ -100,11 +106,11 @@ def _standing(group: Mapping[int, Average]) -> tuple[int, int]:
 
 
 def sources_of(plan: Plan, nodes: Mapping[int, Node], model: str) -> dict[int, Average]:
-    """The daemons that have the newest whole average together. LostError says what is missing if there is none."""
+    """Returns the daemons that together store the newest complete EMA, or raises LostError with the missing shard."""
     whole = newest_whole(nodes)
     group = whole or max(_groups(nodes), key=_standing, default={})
     gap = _gap_of(group)
-    if not whole:  # daemons at older steps have had no part in the latest start
+    if not whole:  # daemons at older steps did not take part in the latest launch
         latest = max((average.step for average in group.values()), default=0)
         group = {number: average for number, average in group.items() if average.step == latest}
     if not group:
@@ -115,7 +121,7 @@ def sources_of(plan: Plan, nodes: Mapping[int, Node], model: str) -> dict[int, A
     marks = [average.mark for average in group.values()]
     count = max(mark.get("nodes", 1) for mark in marks)
     missing = sorted(set(range(count)) - {mark.get("node", 0) for mark in marks})
-    if missing and gap is None:  # the missing node may have had tensors of which no other node had a part
+    if missing and gap is None:  # the missing node may have been the only one to hold some tensors
         gap = min(_held_tensors(nodes) - _tensors_of(group.values()), default=None)
     if gap is None:
         return group
@@ -128,7 +134,7 @@ def sources_of(plan: Plan, nodes: Mapping[int, Node], model: str) -> dict[int, A
 
 
 def _gap_of(group: Mapping[int, Average]) -> str | None:
-    """The first box of a tensor that none of these daemons has; None: together they have all."""
+    """Returns the name of the first slice that none of these daemons stores, or None if nothing is missing."""
     boxes: dict[tuple[str, Shape], list[tuple[Shape, Shape]]] = {}
     for average in group.values():
         for name, shape in average.tensors.items():

@@ -304,11 +304,11 @@ class Client(Connection):
                 raise ArgumentError("step and min_step do not go with run: an archived run is read at its last step, or with best")
             stored = _runs.find_version(self._runs_of(model, timeout), run, best)
             if best is not None and stored.profile is not None:
-                _scores.tell_best(model, best, stored.profile, profile)
+                _scores.log_best(model, best, stored.profile, profile)
             return kept(stored.model, profile or stored.profile)
         if best is not None:
             found = _scores.best_in(self.scores(model), model, best)
-            _scores.tell_best(model, best, found["profile"], profile)
+            _scores.log_best(model, best, found["profile"], profile)
             return kept(found["model"], profile or found["profile"])
         try:
             return self._view(model, profile, min_step, timeout, dtype, tensors, step, module, group, part)

@@ -45,10 +45,10 @@ class Publisher:
             text=True,
             start_new_session=True,
         )
-        self._thread = threading.Thread(target=self._hear, name="emad-publish", daemon=True)
+        self._thread = threading.Thread(target=self._read_events, name="emad-publish", daemon=True)
         self._thread.start()
 
-    def _hear(self) -> None:
+    def _read_events(self) -> None:
         assert self._process.stdout is not None and self._process.stderr is not None
         is_failing = False
         behind: set[str] = set()

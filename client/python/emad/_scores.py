@@ -118,7 +118,7 @@ def keep(version: Version, is_followed: bool = False) -> Kept:
     return Kept(model.value.decode(), warning.decode())
 
 
-def tell_best(model: str, name: str, profile: str, chosen: str | None) -> None:
+def log_best(model: str, name: str, profile: str, chosen: str | None) -> None:
     """Logs which profile achieved a best score. `chosen` is the profile that the caller requested, if any."""
     is_surprise = chosen is None and profile == "raw"
     text = ", the weights without an EMA" if is_surprise else ""

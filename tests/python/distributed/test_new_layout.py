@@ -18,7 +18,10 @@ from told_ranks import do_all, told_ranks
 pytestmark = [pytest.mark.kill, need_gloo, need_dcp]
 
 DECAYS = {"ema": 0.5, "slow": 0.75, "slower": 0.875}  # more averages than a daemon has stages
-EXCHANGES = [*(("tell_all", number) for number in range(15)), *(("exchange", number) for number in range(len(DECAYS)))]
+EXCHANGES = [
+    *(("all_gather", number) for number in range(15)),
+    *(("exchange", number) for number in range(len(DECAYS))),
+]
 GIFTS = [("_push", number) for number in range(2 * len(DECAYS))]  # when the ranks give the averages to their daemons
 DEATHS = [  # where the last rank dies when a training starts in another layout; the next start's layout: the old one, the new one, a third
     *zip(EXCHANGES, itertools.cycle(range(3))),

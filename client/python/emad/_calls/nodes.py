@@ -168,13 +168,15 @@ def _left(deadline: float) -> float:
 def _newest(nodes: _Nodes, parts: _Parts, wish: Wish, first: int, deadline: float) -> list[View]:
     """Opens each daemon's newest version, after waiting briefly for it to reach the step `first`."""
 
-    def look(index: int, client: Connection, step: int, timeout: float) -> View:
+    def open_probe(index: int, client: Connection, step: int, timeout: float) -> View:
         return open_one(client, wish.model, wish.profile, step, timeout, tensors=parts.witness(index))
 
     if first > (wish.min_step or 0):
         with contextlib.suppress(EmadTimeoutError):
-            return nodes.ask(lambda index, client: look(index, client, first, min(_left(deadline), _ADVANCE_SECONDS)))
-    return nodes.ask(lambda index, client: look(index, client, wish.min_step or 0, _left(deadline)))
+            return nodes.ask(
+                lambda index, client: open_probe(index, client, first, min(_left(deadline), _ADVANCE_SECONDS))
+            )
+    return nodes.ask(lambda index, client: open_probe(index, client, wish.min_step or 0, _left(deadline)))
 
 
 def _header_of(client: Connection, wish: Wish, timeout: float | None) -> _Header:

@@ -42,7 +42,7 @@ def open_view(
     """
     import torch
 
-    def tell_all(mine: Any) -> list[Any]:
+    def all_gather(mine: Any) -> list[Any]:
         every: list[Any] = [None] * torch.distributed.get_world_size(group)
         with warn_if_slow("the view", lambda: "other processes of its group, which have to open it, too"):
             torch.distributed.all_gather_object(every, mine, group=group)
@@ -50,7 +50,7 @@ def open_view(
 
     chooser = _Chooser(view_of, wish, timeout, default) if torch.distributed.get_rank(group) == 0 else None
     while True:
-        choice: _Choice = tell_all(chooser and chooser.choose())[0]
+        choice: _Choice = all_gather(chooser and chooser.choose())[0]
         if choice.error:
             raise (chooser and chooser.failure) or Error(
                 f"the first process could not open the average: {choice.error}"
@@ -63,7 +63,7 @@ def open_view(
             failure = error
         is_over = failure is not None and not isinstance(failure, (NoVersionError, RevokedError, EmadTimeoutError))
         version = (0, 0.0) if view is None else (view.version, view.published)
-        every: list[_Opened] = tell_all(_Opened(version, str(failure), is_over))
+        every: list[_Opened] = all_gather(_Opened(version, str(failure), is_over))
         if view is not None and all(one.version == version for one in every):
             return view
         if view is not None:

@@ -88,7 +88,7 @@ class Reader:
             self._pusher.warn_failure(error)
             self._flush(timeout)
         self._pusher.succeed()
-        session.topology.check.hear(session.name)
+        session.topology.check.warn_if_different(session.name)
 
     def read(self, profile: str | None, consume: Consume, known: tuple[int, int] = (0, 0)) -> Version:
         """Calls `consume` with the newest values, unless their (version, step) equals `known`."""
@@ -411,7 +411,7 @@ class Reader:
                 opened, file = session.topology.together(lambda: (views(), target()), "read its shard of the EMA")
                 exported = nodes_save.save(plan, opened, file, tied_once)
                 session.topology.together(completion.close, "save the EMA")
-        sizes = plan.tell_all("the size of the file", plan.is_first and os.path.getsize(path))
+        sizes = plan.all_gather("the size of the file", plan.is_first and os.path.getsize(path))
         exported = exported._replace(bytes=sizes[0])
         if plan.is_first:
             tell_overflow(exported, session.name, served_name(served_number(dtype)), path)

@@ -151,15 +151,15 @@ class Sharded(Topology):
         return shared_copy.of_all(values, self.gather), ()
 
     def gather(self, label: str, mine: T) -> list[T]:
-        return self.plan.tell_all(label, mine)
+        return self.plan.all_gather(label, mine)
 
     def together(self, work: Callable[[], T], what: str) -> T:
         try:
             result = work()
         except Exception as error:
-            self.plan.hear_failures(error, what)
+            self.plan.raise_if_any_failed(error, what)
             raise
-        self.plan.hear_failures(None, what)
+        self.plan.raise_if_any_failed(None, what)
         return result
 
     def first_step(self, mine: FirstStep) -> FirstStep:

@@ -42,8 +42,8 @@ if TYPE_CHECKING:
 # The minimum time to wait for rank 0's note. The wait is extended while the daemon makes progress.
 _NOTE_SECONDS_MIN = 60.0
 _OTHER_SECONDS = 5.0  # how much longer to wait for rank 0 once it has created a different EMA instead
-_LOOK_SECONDS = 0.5
-_NOTE_LOOK_SECONDS = 0.05  # the interval for polling the store
+_POLL_SECONDS = 0.5
+_NOTE_POLL_SECONDS = 0.05  # the interval for polling the store
 _BEGIN_SECONDS = 0.02  # the interval for polling a newly registered EMA that has no version yet
 
 _counts: dict[str, int] = {}  # counts the EMAs and notes that this process has seen, by key
@@ -160,7 +160,7 @@ def replicas_of(name: str | None, shapes: Mapping[str, Sequence[int]]) -> Any:
             # Rank 0 has created a different EMA, either instead of this one or just before it.
             if store.add(f"emad/made/{number}", 0):
                 deadline = min(deadline, time.monotonic() + _OTHER_SECONDS)
-            time.sleep(_NOTE_LOOK_SECONDS)
+            time.sleep(_NOTE_POLL_SECONDS)
         if store.add(made, 0):
             return torch.distributed.group.WORLD
     return None
@@ -190,7 +190,7 @@ class Copies:
         before = torch.distributed.get_global_rank(group, max(0, torch.distributed.get_rank(group) - 1))
         # This is the distance in ranks to the previous replica. The ranks in between hold other shards.
         self._distance = abs(torch.distributed.get_rank() - before)
-        self._heard = self._key  # the key prefix of the notes that this rank reads
+        self._read_key = self._key  # the key prefix of the notes that this rank reads
         self._store = rendezvous.store()  # a job may destroy its process group before it closes the EMA
         self._start: Sequence[str] = ()  # the address of the shared copy of the constructor's weights
         self._last: tuple[Note, Writer] | None = None  # the note that was read last
@@ -215,7 +215,7 @@ class Copies:
         alike = (name for name, one in weights.items() if name in copy and copy[name].dtype == one.dtype)
         return {name: copy[name] for name in alike if copy[name].shape == weights[name].shape}
 
-    def tell(self, client: Client, note: Note) -> None:
+    def write_note(self, client: Client, note: Note) -> None:
         """Writes a note for the other ranks. Only the first note needs the daemon, which may fail or restart later."""
         store, writer = self._store, self._writer
         if store is None:
@@ -233,18 +233,18 @@ class Copies:
 
     def next_note(self, client: Client) -> Note:
         """Waits for the next note from the rank that updates the EMA at this rank's daemon."""
-        return self._read(client, self._heard)[0]
+        return self._read(client, self._read_key)[0]
 
     def unread(self, client: Client) -> Iterator[Note]:
         """Yields the notes that this rank has not read yet, without waiting and without marking them as read."""
-        store, number = self._store, _counts.get(self._heard, 0) + 1
+        store, number = self._store, _counts.get(self._read_key, 0) + 1
         # The store shuts down when rank 0 exits, and PyTorch then prints a C++ stack trace for each request. So check
         # first that the writer is still alive.
         try:
             last = self._last
             is_there = store is not None and last is not None and last[1].is_there(client, last[0].model)
-            while is_there and store.add(f"{self._heard}/{number}/written", 0):
-                note, writer = _note_at(store, f"{self._heard}/{number}")
+            while is_there and store.add(f"{self._read_key}/{number}/written", 0):
+                note, writer = _note_at(store, f"{self._read_key}/{number}")
                 if not self._is_same_writer(writer):  # the note is left over from an earlier launch
                     return
                 yield note
@@ -257,7 +257,7 @@ class Copies:
     def take_unread(self, client: Client) -> list[Note]:
         """Returns the unread notes, and marks them as read."""
         notes = list(self.unread(client))
-        _counts[self._heard] += len(notes)
+        _counts[self._read_key] += len(notes)
         return notes
 
     def first_note(self, client: Client) -> Note | None:
@@ -267,8 +267,8 @@ class Copies:
         """
         local_rank, instance = os.environ.get("LOCAL_RANK", os.environ.get("SLURM_LOCALID")), client.ping().instance
         is_first_here = local_rank is None or int(local_rank) < self._distance
-        self._heard = self._key if is_first_here else self._key_at(instance)
-        note, writer = self._read(client, self._heard)
+        self._read_key = self._key if is_first_here else self._key_at(instance)
+        note, writer = self._read(client, self._read_key)
         if writer.instance == instance:
             self._start = note.start
             return note
@@ -329,9 +329,9 @@ def _await_note(
     deadline = patience.deadline
     while True:
         try:
-            store.wait([key], datetime.timedelta(seconds=max(_NOTE_LOOK_SECONDS, deadline - time.monotonic())))
+            store.wait([key], datetime.timedelta(seconds=max(_NOTE_POLL_SECONDS, deadline - time.monotonic())))
         except RuntimeError as error:
-            if time.monotonic() < deadline - _LOOK_SECONDS:
+            if time.monotonic() < deadline - _POLL_SECONDS:
                 raise Error(
                     "the first process of DistributedDataParallel, which averages for all, has ended before it made this average: its log "
                     "says why"
@@ -348,7 +348,7 @@ def _await_note(
         is_checked = note.is_registered and not is_known(writer)
         if not is_checked or writer.is_there(client, note.model) or time.monotonic() >= deadline:
             return note, writer
-        time.sleep(_NOTE_LOOK_SECONDS)
+        time.sleep(_NOTE_POLL_SECONDS)
 
 
 def _work_of(client: Client) -> tuple[int, int] | None:
@@ -383,7 +383,7 @@ def await_step(
     deadline = deadline_of(client, timeout)
     while True:
         try:
-            client.view(model, min_step=step, timeout=_LOOK_SECONDS, tensors=[], part=True).close()
+            client.view(model, min_step=step, timeout=_POLL_SECONDS, tensors=[], part=True).close()
             return
         except TimeoutError:
             first = client.show(model, timeout)["ranks"][0]

@@ -82,7 +82,7 @@ def take_over(
         former_urls: The URLs of further daemons that may store shards of the EMA.
     """
     try:
-        _look_for(plan, client, model, resume, latest, former_urls)
+        _find_and_reshard(plan, client, model, resume, latest, former_urls)
     except LostError as error:
         if resume == "must":
             way = f"name the daemons that had it in former_urls, or start a new EMA with resume='never'; {RESUME_FROM_STATE}"
@@ -96,7 +96,7 @@ def take_over(
     return resume
 
 
-def _look_for(
+def _find_and_reshard(
     plan: Plan, client: Client, model: str, resume: str, latest: int | None, former_urls: Sequence[str]
 ) -> None:
     held = {name: shape for name, (shape, _, _) in plan.tensors.items()}
@@ -148,11 +148,11 @@ def _take_over(
 
     `clients` and `own` cover the daemons that this rank reads. Their keys are the first ranks of the nodes.
     """
-    nodes = _told(plan, own, failure)
+    nodes = _gather_nodes(plan, own, failure)
     whole = newest_whole(nodes)
     if not missing_at(nodes, whole):
         if whole:
-            _look_for_common_step(plan, clients, model, whole)
+            _check_common_step(plan, clients, model, whole)
             plan.keep_id(next(iter(whole.values())).mark.get("id"))
         return
     if whole is None:
@@ -163,7 +163,7 @@ def _take_over(
             }
         except Exception as error:  # noqa: BLE001
             failure = error
-        nodes = _told(plan, own, failure)
+        nodes = _gather_nodes(plan, own, failure)
     while True:
         sources = sources_of(plan, nodes, model)
         lacking = missing_at(nodes, sources)
@@ -186,7 +186,7 @@ def _take_over(
             failure = LostError(f"the nodes have no step of '{model}' in common: {error}")
         except Exception as error:  # noqa: BLE001
             failure = error
-        nodes = _told(plan, own, failure)
+        nodes = _gather_nodes(plan, own, failure)
     warn_differences(
         model, [Standing(plan.node_of(rank), one.step, one.updates, one.steps) for rank, one in sources.items()]
     )
@@ -194,7 +194,7 @@ def _take_over(
     _Move(plan, clients, model, nodes, sources).carry_out()
 
 
-def _look_for_common_step(plan: Plan, clients: Mapping[int, Client], model: str, whole: Mapping[int, Average]) -> None:
+def _check_common_step(plan: Plan, clients: Mapping[int, Client], model: str, whole: Mapping[int, Average]) -> None:
     """Raises LostError if the daemons have no common step to roll back to.
 
     This is a collective: all ranks must call it.
@@ -212,8 +212,8 @@ def _look_for_common_step(plan: Plan, clients: Mapping[int, Client], model: str,
             failure = LostError(f"the nodes have no step of '{model}' in common: {error}")
         except Exception as error:  # noqa: BLE001  # the other ranks are waiting, and must get the error too
             failure = error
-        plan.hear_failures(failure, "look for a step that all nodes have")
-        steps = {step for told in plan.tell_all("the stored steps", list(own.values())) for step in told}
+        plan.raise_if_any_failed(failure, "look for a step that all nodes have")
+        steps = {step for of_rank in plan.all_gather("the stored steps", list(own.values())) for step in of_rank}
 
 
 def _before_change(client: Client, model: str, average: Average | None) -> Average | None:
@@ -230,10 +230,10 @@ def _before_change(client: Client, model: str, average: Average | None) -> Avera
         return average
 
 
-def _told(plan: Plan, own: dict[int, Node], failure: Exception | None) -> dict[int, Node]:
+def _gather_nodes(plan: Plan, own: dict[int, Node], failure: Exception | None) -> dict[int, Node]:
     """Returns all nodes, keyed by their first ranks. This is a collective: all ranks must call it."""
-    plan.hear_failures(failure, "read its part of the average")
-    return {number: node for told in plan.tell_all("the former nodes", own) for number, node in told.items()}
+    plan.raise_if_any_failed(failure, "read its part of the average")
+    return {number: node for of_rank in plan.all_gather("the former nodes", own) for number, node in of_rank.items()}
 
 
 def _average_of(client: Client, model: str) -> Average | None:
@@ -306,8 +306,8 @@ class _Move:
         except Exception as error:  # noqa: BLE001
             failure = error
         try:
-            plan.hear_failures(failure, "register for its part of the average")
-            rounds = max(plan.tell_all("the rounds", 0 if carrier is None else carrier.round_count))
+            plan.raise_if_any_failed(failure, "register for its part of the average")
+            rounds = max(plan.all_gather("the rounds", 0 if carrier is None else carrier.round_count))
             for number in range(rounds):
                 for act in ("push", "follow"):
                     try:
@@ -315,7 +315,7 @@ class _Move:
                             getattr(carrier, act)(number)
                     except Exception as error:  # noqa: BLE001
                         failure = error
-                    plan.hear_failures(failure, "take over its part of the average")
+                    plan.raise_if_any_failed(failure, "take over its part of the average")
         finally:
             if carrier is not None:
                 carrier.close()
@@ -350,7 +350,7 @@ class _Move:
                 view.close()
         except Exception as error:  # noqa: BLE001
             failure = error
-        self._plan.hear_failures(failure, "read its part of the average")
+        self._plan.raise_if_any_failed(failure, "read its part of the average")
 
 
 def _shared(part: NodeBox, values: torch.Tensor, wanted: NodeBox) -> list[tuple[NodeBox, torch.Tensor]]:

@@ -78,8 +78,8 @@ def save(plan: Plan, views: tuple[View, View] | None, path: str | os.PathLike[st
     The first rank of each node passes two views of its daemon's EMA: one in the file's dtype, and one in the stored
     dtype, for counting overflows. The other ranks pass None.
     """
-    told = plan.tell_all("the tensors to save", views and _image_of(views[0]))
-    images: dict[int, _Image] = {rank: image for rank, image in enumerate(told) if image}
+    gathered = plan.all_gather("the tensors to save", views and _image_of(views[0]))
+    images: dict[int, _Image] = {rank: image for rank, image in enumerate(gathered) if image}
     first = images[0]
     tensors = _tensors_of(images)
     if tied_once:
@@ -113,10 +113,10 @@ def save(plan: Plan, views: tuple[View, View] | None, path: str | os.PathLike[st
         failure = file.finish()
     elif file is not None:
         file.drop()
-    plan.hear_failures(failure, "save the average")
-    lost = [(name, count) for some in plan.tell_all("the overflows", overflows) for name, count in some if count]
+    plan.raise_if_any_failed(failure, "save the average")
+    lost = [(name, count) for some in plan.all_gather("the overflows", overflows) for name, count in some if count]
     mine = file and file.byte_count, views and (views[0].version, views[0].decay)
-    byte_count, facts = plan.tell_all("the file", mine)[0]
+    byte_count, facts = plan.all_gather("the file", mine)[0]
     return Exported(
         facts[0],
         first.step,
@@ -139,7 +139,9 @@ def save_parts(
     """
     kinds = {name: (box.shape, values.dtype) for name, ((box, values), *_) in parts.items()}
     if plan is not None:
-        kinds = {name: kind for told in plan.tell_all("the tensors to save", kinds) for name, kind in told.items()}
+        kinds = {
+            name: kind for of_rank in plan.all_gather("the tensors to save", kinds) for name, kind in of_rank.items()
+        }
         metadata = _with_ties(metadata, plan.tied, kinds)
     dtypes = {name: dtype if dtype is not None and own.is_floating_point else own for name, (_, own) in kinds.items()}
     likes = ((name, shape, torch.empty(0, dtype=dtypes[name], device="cpu")) for name, (shape, _) in kinds.items())

@@ -38,7 +38,7 @@ class ReplicaCheck:
         # This is the update at which to compare next, or 0 when the check is over.
         self._next = 0 if key is None or torch.distributed.get_world_size() == 1 else 1
         self._digests: dict[str, int] | None = None
-        self._is_unheard = False
+        self._is_result_pending = False
         self._last = -1  # the update of the last comparison
         if self._next:
             self._rank, self._world = torch.distributed.get_rank(), torch.distributed.get_world_size()
@@ -51,13 +51,13 @@ class ReplicaCheck:
     def update(self, name: str, step: int, replicated: Callable[[Any], Replicated], target: Any) -> None:
         """Counts an update, and compares the parameters if that is due. Call it before the weights are pushed."""
         self._count += 1
-        if self._count == self._last + 1 and self._is_unheard and self._count_finished(0) == self._world:
+        if self._count == self._last + 1 and self._is_result_pending and self._count_finished(0) == self._world:
             # Check now, because rank 0 and its store may have exited by the time the EMA is first read.
-            self.hear(name)
+            self.warn_if_different(name)
         if self._count != self._next:
             return
         before, digests = self._digests, {label: _digest(tensors) for label, tensors in replicated(target).items()}
-        self._digests, self._is_unheard = digests, bool(digests)
+        self._digests, self._is_result_pending = digests, bool(digests)
         self._next = 2 * self._count if digests and before in (None, digests) and self._count < _UPDATES_MAX else 0
         if digests:
             self._compare(name, {f"{self._count}/{step}/{label}": digest for label, digest in digests.items()})
@@ -65,10 +65,10 @@ class ReplicaCheck:
                 self._last = self._count
                 self._count_finished(1)
 
-    def hear(self, name: str) -> None:
+    def warn_if_different(self, name: str) -> None:
         """Warns if slower ranks have found a difference. Call it once the daemon has the latest update."""
-        if self._is_unheard:
-            self._is_unheard = False
+        if self._is_result_pending:
+            self._is_result_pending = False
             self._compare(name, {})
 
     def _count_finished(self, amount: int) -> int | None:
@@ -85,7 +85,7 @@ class ReplicaCheck:
             return int(store.add(f"{self._key}/{self._start}/differences", count))
 
         if rendezvous.ask(differences, _ANSWER_SECONDS):
-            self._next, self._is_unheard = 0, False
+            self._next, self._is_result_pending = 0, False
             warn(
                 f"the ranks that share '{name}' have different values in parameters of the same name. Only one rank's values are averaged, "
                 "and all ranks read those. If the ranks hold different shards or models, give each its own name, and no group=",

@@ -74,7 +74,7 @@ Daemon = Callable[[], tuple[int, Collection[str]]]
 """A function that returns the instance id of this rank's daemon, and the names of the EMA's tensors that it stores."""
 
 
-def _hear_all(
+def _gather_rank_infos(
     places: Places, group: Any, name: str, daemon: Daemon, split: Split | None, placement: Placement | None
 ) -> list[_Told]:
     """Returns the description of every rank, or raises on all ranks if one of them has failed.
@@ -90,7 +90,7 @@ def _hear_all(
         held = held_of(places, placement)
     except Exception as caught:  # noqa: BLE001  # the other ranks are waiting, and must get the error too
         error = caught
-    tensors = _told(held)
+    tensors = _describe_tensors(held)
     has_ranges = any(one.is_flat for one in held.values())
     alike = names_alike(places.places) if placement is None else []  # a placement gives tied weights one key
     mine = _Told(
@@ -104,11 +104,11 @@ def _hear_all(
     start.leave()
     if error is not None:
         raise error
-    for other, told in enumerate(every):
-        if told.error and not told.daemon:
-            raise Error(f"rank {other} could not register its part of the model on {told.host}: {told.error}")
-        if told.error:
-            raise TypeError(f"rank {other} cannot average its part of the model on {told.host}: {told.error}")
+    for other, info in enumerate(every):
+        if info.error and not info.daemon:
+            raise Error(f"rank {other} could not register its part of the model on {info.host}: {info.error}")
+        if info.error:
+            raise TypeError(f"rank {other} cannot average its part of the model on {info.host}: {info.error}")
     return every
 
 
@@ -119,7 +119,7 @@ class Plan:
         self, places: Places, group: Any, name: str, daemon: Daemon, split: Split | None, placement: Placement | None
     ):
         """This is a collective: all ranks of `group` must call it. None means the default process group."""
-        every = _hear_all(places, group, name, daemon, split, placement)
+        every = _gather_rank_infos(places, group, name, daemon, split, placement)
         self.placement = placement
         _check_split(every)
         rank = torch.distributed.get_rank(group)
@@ -127,13 +127,13 @@ class Plan:
         self.name: str = every[0].name
         self.replicated = _replicated(every, rank)
         self.check = ReplicaCheck(f"emad/{every[0].mark}" if self.replicated else None)
-        nodes = list(dict.fromkeys(told.daemon for told in every))
+        nodes = list(dict.fromkeys(info.daemon for info in every))
         self.node_count = len(nodes)
         self.attributes: dict[str, dict[str, Any]] = {MARK: _mark_of(every, nodes, instance)}
         self.is_marked = len(nodes) > 1
         """Whether the daemon gets the MARK attribute. A single daemon needs it only to resume a multi-node run."""
-        hosts = [next(told.host for told in every if told.daemon == node) for node in nodes]
-        self._node_by_rank = [nodes.index(told.daemon) for told in every]
+        hosts = [next(info.host for info in every if info.daemon == node) for node in nodes]
+        self._node_by_rank = [nodes.index(info.daemon) for info in every]
         self._nodes = [f"node {node} ({host})" for node, host in enumerate(hosts)]
         self.ballot = int(every[0].mark, 16)
         self._steps = torch.zeros(STEPS_SHAPE, dtype=torch.float64, device="cpu")
@@ -142,16 +142,16 @@ class Plan:
         if len(nodes) > 1:
             one = Held(STEPS, STEPS_SHAPE, torch.float64, False, [whole_box(STEPS_SHAPE)], lambda: self._steps)
             self.further[STEPS] = one
-            for told in every:
-                told.tensors.update(_told(self.further))
+            for info in every:
+                info.tensors.update(_describe_tensors(self.further))
         all_tied = _tied_in(every, ())
-        self.tied = _tied_in(every, {name for told in every for name in told.known})
+        self.tied = _tied_in(every, {name for info in every for name in info.known})
         """Maps each alias of a tied weight to the name under which the daemons store that weight."""
         for tied in self.tied:
-            for told in every:
-                told.tensors.pop(tied, None)
-        here = [told for told in every if told.daemon == instance]
-        self.rank, self.world = sum(told.daemon == instance for told in every[:rank]), len(here)
+            for info in every:
+                info.tensors.pop(tied, None)
+        here = [info for info in every if info.daemon == instance]
+        self.rank, self.world = sum(info.daemon == instance for info in every[:rank]), len(here)
 
         whole = _all_tensors(every)
         self.boxes = _boxes_at(here, whole, len(nodes) > 1)
@@ -167,7 +167,7 @@ class Plan:
         self._meeting = Meeting(
             every[0].mark, rank, [f"rank {one} at {self.node_of(one)}" for one in range(len(every))]
         )
-        self.has_ranges = any(told.has_ranges for told in every)
+        self.has_ranges = any(info.has_ranges for info in every)
         """Whether any rank keeps its tensors in flat parameters, as FSDP1 and ZeRO-3 do."""
         self.is_whole_module = every[rank].tensors.keys() == whole.keys() and placement is None
         """Whether this rank's module has every tensor of the model. A pipeline stage does not."""
@@ -205,7 +205,7 @@ class Plan:
         """Waits for all ranks, and raises TimeoutError if some do not arrive. See Meeting.await_all()."""
         self._meeting.await_all(what, step, seconds, is_renewed)
 
-    def tell_all(self, label: str, mine: Any) -> list[Any]:
+    def all_gather(self, label: str, mine: Any) -> list[Any]:
         """Returns the value `mine` of every rank. This is a collective: all ranks must call it.
 
         Do not use it for weights, because its buffers have no size limit. `label` names the exchange, so that ranks
@@ -220,7 +220,7 @@ class Plan:
                 f"rank {self.number} has come to the exchange '{label}', and rank {rank} to '{other}'. All ranks must "
                 "load, read and update a sharded EMA in the same order"
             )
-        return [told for _, told in every]
+        return [value for _, value in every]
 
     def share(self, own: Parts, is_wanted: Callable[[NodeBox], bool]) -> list[tuple[NodeBox, torch.Tensor]]:
         """Offers this rank's shards to all ranks, and returns the wanted ones. All ranks must call it."""
@@ -243,17 +243,17 @@ class Plan:
         """Whether this is rank 0 of the whole group, and not only of its node."""
         return self.number == 0
 
-    def hear_failures(self, error: Exception | None, what: str) -> None:
+    def raise_if_any_failed(self, error: Exception | None, what: str) -> None:
         """Raises on all ranks if any rank passes an error. This is a collective: all ranks must call it."""
-        every = self.tell_all(what, error and (str(error), isinstance(error, LostError)))
+        every = self.all_gather(what, error and (str(error), isinstance(error, LostError)))
         if error is not None:
             raise error
-        for rank, (text, is_lost) in ((rank, told) for rank, told in enumerate(every) if told is not None):
+        for rank, (text, is_lost) in ((rank, failed) for rank, failed in enumerate(every) if failed is not None):
             raise LostError(text) if is_lost else Error(f"rank {rank} could not {what} at {self.node_of(rank)}: {text}")
 
     def named_by_any(self, names: list[str]) -> list[str]:
         """Returns the sorted union of all ranks' names. This is a collective: all ranks must call it."""
-        return sorted({name for named in self.tell_all("names of tensors", names) for name in named})
+        return sorted({name for named in self.all_gather("names of tensors", names) for name in named})
 
     @property
     def has_scattered(self) -> bool:
@@ -278,7 +278,7 @@ class Plan:
     ) -> Iterator[tuple[str, list[Any]]]:
         """Yields each name with all ranks' shards of that tensor. This is a collective: all ranks must call it."""
         if names:
-            self.hear_failures(failure, "read its part of the average")
+            self.raise_if_any_failed(failure, "read its part of the average")
         for name in names:
             yield name, self.share(parts.get(name, []), lambda _: True)
 
@@ -407,7 +407,7 @@ class ShardPlaces:
                 given, own = (one.detach().flatten()[:_SAMPLE_COUNT].tolist() for one in (state[name], held.own()))
                 if given != own and len(set(given)) > 1:  # constant values may just be the initialization
                     mine[name] = [(part.key, part.box.offset) for part in held.placed], given
-        for other in self._plan.tell_all("samples of the shards", mine):
+        for other in self._plan.all_gather("samples of the shards", mine):
             names = [name for name in mine if name in other and mine[name][0] != other[name][0]]
             if names and all(mine[name][1] == other[name][1] for name in names):
                 raise ManifestError(
@@ -466,8 +466,10 @@ class _Table:
             return default
 
 
-def _told(held: Mapping[str, Held]) -> dict[str, tuple[tuple[int, ...], torch.dtype, bool, list[tuple[Any, Any]]]]:
-    """Returns the full shape, dtype, buffer flag and local slices of each tensor, for _RankInfo.tensors."""
+def _describe_tensors(
+    held: Mapping[str, Held],
+) -> dict[str, tuple[tuple[int, ...], torch.dtype, bool, list[tuple[Any, Any]]]]:
+    """Returns the full shape, dtype, buffer flag and local slices of each tensor, for _Told.tensors."""
     found = {}
     for key, parts in by_key(held).items():
         one, shape = (held[parts[0][0]], parts[0][1].shape) if parts else (held[key], held[key].shape)
@@ -480,8 +482,8 @@ def _told(held: Mapping[str, Held]) -> dict[str, tuple[tuple[int, ...], torch.dt
 def _mark_of(every: list[_Told], daemons: list[int], own: int) -> dict[str, Any]:
     """Returns the MARK attribute, by which readers match this node's shard with those of the other nodes."""
     held: dict[int, set[tuple[str, Any]]] = {daemon: set() for daemon in daemons}
-    for told in every:
-        held[told.daemon].update((name, box) for name, (*_, boxes) in told.tensors.items() for box in boxes)
+    for info in every:
+        held[info.daemon].update((name, box) for name, (*_, boxes) in info.tensors.items() for box in boxes)
     shards = list(dict.fromkeys(map(frozenset, held.values())))  # replicas hold the same slices
     launch = every[0].mark
     # keep_id() replaces this id when a run is resumed.
@@ -498,8 +500,8 @@ def _mark_of(every: list[_Told], daemons: list[int], own: int) -> dict[str, Any]
 def _all_tensors(every: list[_Told]) -> dict[str, tuple[tuple[int, ...], torch.dtype, bool]]:
     """Returns the tensors of all ranks, in the same order on each rank. Pipeline stages hold different tensors."""
     found: dict[str, tuple[tuple[int, ...], torch.dtype, bool]] = {}
-    for rank, told in enumerate(every):
-        for name, (shape, dtype, is_buffer, _) in told.tensors.items():
+    for rank, info in enumerate(every):
+        for name, (shape, dtype, is_buffer, _) in info.tensors.items():
             if found.setdefault(name, (shape, dtype, is_buffer))[:2] != (shape, dtype):
                 raise ManifestError(
                     f"tensor '{name}' is {dtype} {list(shape)} on rank {rank}, but {found[name][1]} "
@@ -511,10 +513,10 @@ def _all_tensors(every: list[_Told]) -> dict[str, tuple[tuple[int, ...], torch.d
 def _check_split(every: list[_Told]) -> None:
     """Raises if ranks with different shards of a split parameter would be mistaken for replicas of each other."""
     shards: dict[tuple[str, Any], int] = {}
-    for told in every:
-        for name, shard in told.split.items():
-            if name in told.tensors and any(
-                shards.setdefault((name, box), shard) != shard for box in told.tensors[name][3]
+    for info in every:
+        for name, shard in info.split.items():
+            if name in info.tensors and any(
+                shards.setdefault((name, box), shard) != shard for box in info.tensors[name][3]
             ):
                 raise refusal(name, "the EMA's process group (group=, by default all ranks) has different shards of it")
 
@@ -525,7 +527,7 @@ def _replicated(every: list[_Told], rank: int) -> dict[str, list[str]]:
     for name, own in sorted(every[rank].tensors.items()):
         if own[3] and not own[2]:
             found.setdefault(
-                tuple(other for other, told in enumerate(every) if told.tensors.get(name) == own), []
+                tuple(other for other, info in enumerate(every) if info.tensors.get(name) == own), []
             ).append(name)
     return {f"{sum(1 << one for one in ranks):x}": names for ranks, names in found.items() if len(ranks) > 1}
 
@@ -535,10 +537,10 @@ def _tied_in(every: list[_Told], known: Collection[str]) -> dict[str, str]:
 
     An alias counts only if the two names are tied on every rank that holds the alias.
     """
-    alike = {tuple(names): None for told in every for names in told.alike}
+    alike = {tuple(names): None for info in every for names in info.alike}
 
     def agree(name: str, first: str) -> bool:
-        return all(any({name, first} <= set(names) for names in told.alike) for told in every if name in told.tensors)
+        return all(any({name, first} <= set(names) for names in info.alike) for info in every if name in info.tensors)
 
     return {name: first for name, first in further_names(alike, known).items() if agree(name, first)}
 
@@ -547,7 +549,7 @@ def _boxes_at(node: list[_Told], whole: Mapping[str, Any], is_part: bool) -> dic
     """Returns the slices that a node's daemon stores, by name. `is_part` means that there are other nodes."""
     found: dict[str, NodeBox] = {}
     for tensor, (shape, _, _) in whole.items():
-        holders = [told.tensors[tensor][3] for told in node if tensor in told.tensors]
+        holders = [info.tensors[tensor][3] for info in node if tensor in info.tensors]
         held = list(dict.fromkeys(box for boxes in holders for box in boxes))
         begin = (0,) * len(shape)
         if not is_part:
@@ -571,9 +573,9 @@ def _owned(
     own: dict[str, list[tuple[Any, Any]]] = {}
     for name, part in boxes.items():
         holders: dict[tuple[Any, Any], list[int]] = {}
-        for holder, told in enumerate(node):
-            if part.tensor in told.tensors:
-                for box in told.tensors[part.tensor][3]:
+        for holder, info in enumerate(node):
+            if part.tensor in info.tensors:
+                for box in info.tensors[part.tensor][3]:
                     if part.has(*box):
                         holders.setdefault(box, []).append(holder)
         for box, ranks in holders.items():

@@ -85,7 +85,7 @@ class Leader(Resumer):
             every=self._pusher.every.chosen,
         )
         self._highest = 0 if is_open else max(self._highest, note.updates)
-        self._replicas.tell(session.client, note)
+        self._replicas.write_note(session.client, note)
 
 
 class Follower(Resumer):

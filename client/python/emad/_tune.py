@@ -86,9 +86,10 @@ class Tuned:
     @property
     def gain(self) -> float | None:
         """How much better the best trial is than the run's own EMA. It is negative if worse, and None if unknown."""
-        if self.own is None or self.own.value is None or self.best.value is None:
+        own, best = None if self.own is None else self.own.value, self.best.value
+        if own is None or best is None:
             return None
-        return self.own.value - self.best.value if self.lower else self.best.value - self.own.value
+        return own - best if self.lower else best - own
 
     def __str__(self) -> str:
         lines = [f"{'std':8}{'decay':12}{'error':>7}  value"]
@@ -321,7 +322,8 @@ def _own_trial(
 def _with_stored(tuned: Tuned, run: Run, metric: str) -> Tuned:
     """Adds the run's best stored score to the result, and warns if that is better than the best trial."""
     scores = run.shown.get("scores", {}).get(metric)
-    if not scores or not scores["best"] or scores["lower"] != tuned.lower:
+    is_comparable = scores and scores["best"] and scores["lower"] == tuned.lower
+    if not is_comparable:
         return tuned
     stored = scores["best"].get("fallback") or scores["best"]
     step, value = stored["step"], stored["value"]

@@ -46,7 +46,8 @@ class NodesView(View):
 
     def __exit__(self, kind: object, *_: object) -> None:
         try:
-            if kind is None and self._is_open and not self._checked:
+            needs_check = kind is None and self._is_open and not self._checked
+            if needs_check:
                 self.check()
         finally:
             self.close()

@@ -52,9 +52,8 @@ def open_view(
     while True:
         choice: _Choice = all_gather(chooser and chooser.choose())[0]
         if choice.error:
-            raise (chooser and chooser.failure) or Error(
-                f"the first process could not open the average: {choice.error}"
-            )
+            own_failure = chooser and chooser.failure
+            raise own_failure or Error(f"the first process could not open the average: {choice.error}")
         arguments: dict[str, Any] = {**wish, "min_step": None, "step": choice.step, "timeout": choice.seconds}
         view, failure = None, None
         try:
@@ -69,7 +68,8 @@ def open_view(
         if view is not None:
             view.close()
         for rank, one in enumerate(every):
-            if one.is_over or (choice.is_last and one.version == (0, 0)):
+            has_failed_for_good = one.is_over or (choice.is_last and one.version == (0, 0))
+            if has_failed_for_good:
                 raise failure or Error(f"rank {rank} could not open step {choice.step}: {one.error}")
         if choice.is_last:
             raise RevokedError(f"step {choice.step} was replaced meanwhile")

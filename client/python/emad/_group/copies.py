@@ -137,7 +137,8 @@ def replicas_of(name: str | None, shapes: Mapping[str, Sequence[int]]) -> Any:
     Scripts often create the EMA before DistributedDataParallel, or from its ``.module``. A rank then shares rank 0's
     EMA if that has the same name and tensors. Rank 0 never waits, because it may be the only rank that creates an EMA.
     """
-    if name is None or not (torch.distributed.is_available() and torch.distributed.is_initialized()):
+    is_distributed = torch.distributed.is_available() and torch.distributed.is_initialized()
+    if name is None or not is_distributed:
         return None
     store = rendezvous.store() if torch.distributed.get_world_size() > 1 else None
     if store is None:
@@ -150,13 +151,17 @@ def replicas_of(name: str | None, shapes: Mapping[str, Sequence[int]]) -> Any:
         return torch.distributed.group.WORLD
     patience = Patience(_NOTE_SECONDS_MIN)  # rank 0 may still be waiting for its daemon to create an earlier EMA
     deadline = math.inf
+
+    def has_time_left() -> bool:
+        return time.monotonic() < deadline and not patience.is_over()
+
     # Adding 0 reads a counter without blocking; PyTorch 1.13 has no Store.check(). The store raises RuntimeError once
     # rank 0, which hosts it, has exited.
     with (
         warn_if_slow("the EMA", lambda: "rank 0, to see whether it makes the same one"),
         contextlib.suppress(RuntimeError),
     ):
-        while not store.add(made, 0) and time.monotonic() < deadline and not patience.is_over():
+        while not store.add(made, 0) and has_time_left():
             # Rank 0 has created a different EMA, either instead of this one or just before it.
             if store.add(f"emad/made/{number}", 0):
                 deadline = min(deadline, time.monotonic() + _OTHER_SECONDS)
@@ -223,7 +228,8 @@ class Copies:
         if writer is None:
             self._token, token = shared_copy.create({"": torch.empty(1, device="cpu")}, "token")
             writer = Writer(client.ping().instance, socket.gethostname(), -1, token)
-        if writer.process < 0 and note.is_registered and not note.has_failed:
+        needs_pid = writer.process < 0 and note.is_registered and not note.has_failed
+        if needs_pid:
             writer = writer._replace(process=_first_of(client, note.model) or -1)
         self._writer = writer
         for key in [self._key_at(writer.instance)] if self.elsewhere else [self._key, self._key_at(writer.instance)]:
@@ -338,7 +344,8 @@ def _await_note(
                 ) from error
             # Rank 0 may be waiting for this daemon, or for that of its own host, to allocate or load a large model.
             before, work = work, _work_of(client)
-            if patience.renew() or (work is not None and work != before):
+            has_progress = patience.renew() or (work is not None and work != before)
+            if has_progress:
                 deadline = time.monotonic() + seconds
                 continue
             raise TimeoutError(
@@ -346,7 +353,8 @@ def _await_note(
             ) from error
         note, writer = _note_at(store, key)
         is_checked = note.is_registered and not is_known(writer)
-        if not is_checked or writer.is_there(client, note.model) or time.monotonic() >= deadline:
+        is_accepted = not is_checked or writer.is_there(client, note.model) or time.monotonic() >= deadline
+        if is_accepted:
             return note, writer
         time.sleep(_NOTE_POLL_SECONDS)
 
@@ -387,11 +395,8 @@ def await_step(
             return
         except TimeoutError:
             first = client.show(model, timeout)["ranks"][0]
-            if (
-                first["step"] is not None
-                and first["step"] >= step
-                and all(stage["step"] is None for stage in first["stages"])
-            ):
+            is_pushed = first["step"] is not None and first["step"] >= step
+            if is_pushed and all(stage["step"] is None for stage in first["stages"]):
                 return
         except (NoModelError, NoVersionError):  # the other process is starting a new run
             time.sleep(_BEGIN_SECONDS)

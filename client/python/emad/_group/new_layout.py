@@ -354,7 +354,7 @@ class _Move:
 
 
 def _shared(part: NodeBox, values: torch.Tensor, wanted: NodeBox) -> list[tuple[NodeBox, torch.Tensor]]:
-    """Returns the overlap of a shard with the wanted slice. An empty slice gets an empty tensor, to convey the dtype."""
+    """Returns the overlap of a shard with the wanted slice. An empty slice gets an empty tensor, for the dtype."""
     if 0 in wanted.extent:
         return [(wanted, values.new_empty(wanted.extent))]
     shared = part.shared_with(wanted.offset, wanted.extent)

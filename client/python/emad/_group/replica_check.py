@@ -51,14 +51,16 @@ class ReplicaCheck:
     def update(self, name: str, step: int, replicated: Callable[[Any], Replicated], target: Any) -> None:
         """Counts an update, and compares the parameters if that is due. Call it before the weights are pushed."""
         self._count += 1
-        if self._count == self._last + 1 and self._is_result_pending and self._count_finished(0) == self._world:
+        awaits_last_result = self._count == self._last + 1 and self._is_result_pending
+        if awaits_last_result and self._count_finished(0) == self._world:
             # Check now, because rank 0 and its store may have exited by the time the EMA is first read.
             self.warn_if_different(name)
         if self._count != self._next:
             return
         before, digests = self._digests, {label: _digest(tensors) for label, tensors in replicated(target).items()}
         self._digests, self._is_result_pending = digests, bool(digests)
-        self._next = 2 * self._count if digests and before in (None, digests) and self._count < _UPDATES_MAX else 0
+        compares_again = digests and before in (None, digests) and self._count < _UPDATES_MAX
+        self._next = 2 * self._count if compares_again else 0
         if digests:
             self._compare(name, {f"{self._count}/{step}/{label}": digest for label, digest in digests.items()})
             if not self._next:

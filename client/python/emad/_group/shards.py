@@ -552,9 +552,10 @@ def _boxes_at(node: list[_Told], whole: Mapping[str, Any], is_part: bool) -> dic
         holders = [info.tensors[tensor][3] for info in node if tensor in info.tensors]
         held = list(dict.fromkeys(box for boxes in holders for box in boxes))
         begin = (0,) * len(shape)
+        has_no_elements = holders and not held and shape
         if not is_part:
             held = [(begin, shape)]
-        elif holders and not held and shape:
+        elif has_no_elements:
             held = [(begin, begin)]  # an empty slice gives the tensor's EMA the same dtype on all nodes
         for offset, extent in joined(held):
             box = NodeBox(tensor, shape, offset, extent)

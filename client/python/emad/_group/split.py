@@ -71,7 +71,7 @@ def split_of(model: torch.nn.Module | None, places: Iterable[Place] = ()) -> Spl
 
 
 def has_one_name(name: str) -> bool:
-    """Returns whether all ranks create an EMA of this name. All callers get the same answer, even if some are absent."""
+    """Returns whether all ranks create an EMA of this name. All callers agree, even if some ranks create none."""
     store, rank, world = rendezvous.store(), torch.distributed.get_rank(), torch.distributed.get_world_size()
     if store is None or world == 1:
         return world == 1

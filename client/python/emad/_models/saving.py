@@ -155,7 +155,8 @@ def state_with(module: torch.nn.Module, values: Collection[tuple[Place, Any]] = 
     A tensor whose value is None is omitted.
     """
     layers = list(layers_in(module))
-    if any(isinstance(layer, torch.jit.ScriptModule) or (_is_fsdp(layer) and not values) for layer in layers):
+    skips_twin = any(isinstance(layer, torch.jit.ScriptModule) or (_is_fsdp(layer) and not values) for layer in layers)
+    if skips_twin:
         return module.state_dict(keep_vars=keep_vars)
     with twin_of(module, values) as twin:
         return twin.state_dict(**({"keep_vars": True} if keep_vars else {}))

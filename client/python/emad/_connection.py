@@ -71,7 +71,7 @@ class Link:
     """
 
     handle: Handle
-    """The handle is set when the client connects. A client of several daemons has none."""
+    """The C library's client, set on connecting. A multi-node client, which has several daemons, has none."""
     _address: tuple[bytes | None, CClientOptions]
 
     def __init__(self, node_count: int, timeout: float | None):
@@ -80,7 +80,7 @@ class Link:
         """The timeout that the user passed. With None, calls wait as long as the daemon makes progress."""
         self.is_closed = self._is_handle_closed = False
         self._node_count = node_count
-        self._lock = threading.RLock()  # a signal handler may open a view while this thread opens one
+        self._lock = threading.RLock()  # Reentrant, as a signal handler may open a view while this thread does.
         self._opened: weakref.WeakSet[Closes] = weakref.WeakSet()
 
     def open(self, url: bytes | None, options: CClientOptions) -> None:
@@ -127,7 +127,7 @@ class Link:
         return json.loads(_library.take_string(_library.load(), pointer))
 
     def show_while_closing(self, model: str, timeout: float | None) -> Any:
-        """Does show() for a closing trainer. It works during close(), also from a finalizer in another thread."""
+        """Like Client.show(), but also works while the client is closing, even from a finalizer in another thread."""
         library, pointer = _library.load(), c_void_p()
         if not self._lock.acquire(timeout=-1 if timeout is None else timeout):
             raise ClosedError("the client is being closed")
@@ -163,7 +163,7 @@ class Connection:
         self._link = Link(len(url) if isinstance(url, (list, tuple)) else 0, timeout)
 
     def _connect(self, url: str | None, files: Sequence[str | os.PathLike[str] | None]) -> None:
-        """Connects, and starts a daemon if needed when `url` is None. `files` fills struct emad_client_options."""
+        """Connects, and starts a daemon if needed when `url` is None. `files` holds the token and TLS options."""
         if url is None:
             with reported(self._library):
                 _library.check(

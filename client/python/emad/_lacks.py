@@ -11,9 +11,9 @@ from . import _library
 from ._base.safetensors import LACKS
 from ._warn import ModelWarning, warn
 
-# Keep this in sync with proto/schedule/schedule_table.c.
+# The schedules that drop buffers by default. Keep this in sync with proto/schedule/schedule_table.c.
 _WITHOUT_BUFFERS = ("tf", "torch-ema", "diffusers", "torchtitan")
-# The default reason, because older releases stored none.
+# The reason that the warning gives if the EMA stores none, as with older releases.
 _WHY = "they are not averaged; ema.save() in the training script writes them, too"
 
 

@@ -30,7 +30,7 @@ Lower = Union[bool, Mapping[str, bool], None]
 """Whether lower values are better, either for all metrics of a call or by metric name."""
 
 WRITE_SECONDS = 600.0
-"""The minimum time for which sending a score waits for a disk that makes no progress."""
+"""How long, at least, sending a score waits while the daemon's write to disk makes no progress."""
 RESTART_SECONDS = 60.0
 """How long sending a score waits for an unreachable daemon. It is long, as the evaluation may have taken hours."""
 
@@ -111,7 +111,7 @@ class Kept(NamedTuple):
 def keep(version: Version, is_followed: bool = False) -> Kept:
     """Makes the daemon write a version to disk, so that it can still be scored when its evaluation ends.
 
-    Pass `is_followed` if another call follows. Only that last call waits for the run's first checkpoint.
+    Pass `is_followed` in all but the last of several calls, so that only the last waits for the run's first checkpoint.
     """
     model = create_string_buffer(256)
     warning = _ask(version, model, is_followed=int(is_followed)).warning
@@ -159,7 +159,7 @@ def as_floats(scores: Mapping[str, Any]) -> dict[str, float]:
 
 
 def _unknown(version: Version, names: list[str]) -> list[str]:
-    """Returns the metrics that the run has no score for yet, and for which it thus has no stored direction."""
+    """Returns the metrics that the run has no score for yet, so that it is unknown whether lower is better."""
     try:
         known = (
             _retried(lambda: read(version.client, version.model, max(version.client.timeout, RESTART_SECONDS)))
@@ -189,7 +189,7 @@ def _send(version: Version, values: Mapping[str, float], lower: Mapping[str, boo
             warn(f"skipping the metric {name!r}: {error}", MetricWarning)
             continue
         except LimitError as error:
-            failure = failure or error  # the limit is on new metrics, so the remaining ones may still be accepted
+            failure = failure or error  # The limit is on new metric names, so known ones may still be accepted.
             continue
         kept.add(name)
         if found.warning:

@@ -157,7 +157,7 @@ class Objective:
         return self.score or str(getattr(self.evaluate, "__name__", ""))
 
     def identity(self) -> str:
-        """Returns a text that identifies the evaluation, so that a search never resumes another function's results."""
+        """Returns a fingerprint of the evaluation, so that a search never resumes with another function's results."""
         return f"{self.score}\n{_describe(self.evaluate)}"
 
     def is_lower_better(self, known: Mapping[str, Any]) -> bool:
@@ -187,7 +187,7 @@ def find_run(client: Connection, export: Callable[..., Any], model: str) -> Run:
     if directory is not None:
         try:
             return Run(export, model, [Path(directory)], client.show(model), directory)
-        except (Error, OSError):  # there are only snapshots, or the search will report the same error
+        except (Error, OSError):  # The directory may have only snapshots. The search reports any real error.
             return Run(export, model, [Path(directory)], {})
     shown = client.show(model)
     if _posthoc.is_shard(shown):
@@ -254,7 +254,7 @@ def search(run: Run, objective: Objective, options: CTuneOptions, output: str | 
         info = _info(handle)
         if not info.best:
             raise NoVersionError(f"all {info.trial_count} evaluations have failed; the warnings above say why")
-        # This comes after the trials, so that a search which is interrupted and resumed evaluates it only once.
+        # Evaluate the run's own EMA last, so that an interrupted and resumed search does that only once.
         own, own_step = _own_trial(run, evaluator, Path(os.fsdecode(info.directory)), options)
         if output is not None:
             with written_as_called(output) as file:

@@ -76,7 +76,7 @@ _LOGGED = "emad_logged_scores"  # The checkpoint key for the scores that were al
 # The checkpoint key for emad's own state. It cannot go in "averaging_state", which Lightning's callback loads strictly.
 _EXTRAS = "emad"
 _RAW = "current_model_state"  # The checkpoint key for the raw weights when "state_dict" holds the EMA.
-# A key in emad's state. It is set if the raw weights also went through the module's on_save_checkpoint().
+# A key in checkpoint[_EXTRAS]. It is set if the module's on_save_checkpoint() was applied to the raw weights too.
 _IS_HOOKED = "is_raw_hooked"
 
 Hook = Callable[[dict[str, Any]], None]
@@ -202,8 +202,8 @@ class EMACallback(*_CALLBACKS):  # type: ignore[misc]  # mypy does not see Light
         if stage == "fit":
             # Keep the raw weights in the module until the file is written, because the checkpoint shares its tensors.
             self._module_hooks.enter_context(surrounding(trainer, "save_checkpoint", lambda: self._saving(trainer)))
-            # Wrap the fit loop, because no hook runs before the on_train_end() of all callbacks. run() is wrapped too,
-            # because it skips on_run_end() if there is nothing to train.
+            # Wrap the fit loop to copy the EMA into the module before any callback's on_train_end(), as no hook runs
+            # that early. run() is wrapped too, because it skips on_run_end() if there is nothing to train.
             loop = trainer.fit_loop
             self._module_hooks.enter_context(surrounding(loop, "on_run_end", lambda: self._finishing_first(trainer)))
             self._module_hooks.enter_context(surrounding(loop, "run", lambda: self._finishing_last(trainer)))
@@ -234,7 +234,7 @@ class EMACallback(*_CALLBACKS):  # type: ignore[misc]  # mypy does not see Light
             self._show(trainer)
 
     def on_validation_end(self, trainer: Any, pl_module: Any) -> None:
-        # Keep only the metrics that this validation logged. The others are still the same objects as before.
+        # Keep only the metrics that this validation logged: their values are new objects in callback_metrics.
         scores = {
             name: value for name, value in trainer.callback_metrics.items() if value is not self._metrics.get(name)
         }
@@ -254,7 +254,7 @@ class EMACallback(*_CALLBACKS):  # type: ignore[misc]  # mypy does not see Light
         self._hide()
 
     def on_fit_end(self, trainer: Any, pl_module: Any) -> None:
-        self._finish(trainer)  # This is a fallback for a callback that was added after setup() ran.
+        self._finish(trainer)  # Needed only if this callback was added too late for setup() to wrap the fit loop.
 
     def teardown(self, trainer: Any, pl_module: Any, stage: str) -> None:
         if not isinstance(vars(pl_module).get("teardown"), _Hook):
@@ -404,7 +404,7 @@ class EMACallback(*_CALLBACKS):  # type: ignore[misc]  # mypy does not see Light
     def _saving(self, trainer: Any) -> Iterator[None]:
         """Wraps Trainer.save_checkpoint() so that it sees the raw weights.
 
-        The EMA is swapped back in only if validation is still running. ModelCheckpoint saves after it has ended.
+        The EMA is swapped back in only during a validation. ModelCheckpoint saves when the validation is over.
         """
         is_validating = self._validation.is_running and not self._is_scored
         self._hide()
@@ -450,8 +450,7 @@ class EMACallback(*_CALLBACKS):  # type: ignore[misc]  # mypy does not see Light
         assert self.ema is not None
         current = checkpoint["state_dict"]
         is_directory = any(map(_is_shard, current.values()))
-        # A single-file checkpoint of a sharded 16-bit model rounds the EMA, so also save its exact values in the
-        # extras.
+        # A single-file checkpoint of a sharded 16-bit model rounds the EMA, so also save it exactly under _EXTRAS.
         is_narrow = any(one.element_size() < 4 for one in parameters_in(trainer.strategy.model))
         is_rounded = self.ema.is_sharded and not is_directory and is_narrow
         extras = self._following(trainer).extras(
@@ -531,7 +530,7 @@ def _surround(trainer: Any, pl_module: Any, name: str, around: Callable[..., Non
     def hook(*arguments: Any, **options: Any) -> None:
         if pl_module.trainer is trainer:
             around(trainer, own, *arguments, **options)
-        else:  # The wrapper is left over from an earlier Trainer, which failed before its teardown.
+        else:  # This wrapper was installed for an earlier Trainer, which failed before its teardown.
             own(*arguments, **options)
 
     def restore() -> None:
@@ -545,9 +544,9 @@ def _surround(trainer: Any, pl_module: Any, name: str, around: Callable[..., Non
 
 
 def _through(hook: Hook, checkpoint: dict[str, Any], average: dict[str, Any]) -> dict[str, Any]:
-    """Runs the module's hook on a checkpoint with the raw weights, and on the EMA too if the hook changed them.
+    """Runs the module's save or load hook on `checkpoint`, which has the raw weights, and returns the EMA's state dict.
 
-    Returns the EMA's state_dict after that.
+    If the hook changed the raw weights, it is run again on a copy of the checkpoint with `average`, the EMA.
     """
     other, before = _copied({**checkpoint, "state_dict": average}), dict(checkpoint["state_dict"])
     marks = _marks_of(before)
@@ -623,7 +622,7 @@ def _load_instead(model: torch.nn.Module, checkpoint: dict[str, Any], stored: _R
 
 
 def _swaps_weights(callback: Any) -> bool:
-    """Returns whether a callback averages weights. Classes are matched by name: not every Lightning has them."""
+    """Returns whether a callback averages weights. It matches class names, as older Lightning lacks WeightAveraging."""
     kinds = {kind.__name__ for kind in type(callback).__mro__}
     return isinstance(callback, EMACallback) or not kinds.isdisjoint(("WeightAveraging", "StochasticWeightAveraging"))
 
@@ -638,7 +637,7 @@ def _is_shard(tensor: Any) -> bool:
 
 
 def _is_deepspeed(trainer: Any) -> bool:
-    """Returns whether the strategy is DeepSpeed, which drops "state_dict", so the EMA must go in the extras."""
+    """Returns whether the strategy is DeepSpeed. That drops "state_dict", so the EMA is saved under _EXTRAS instead."""
     return getattr(trainer.strategy, "strategy_name", "") == "deepspeed"
 
 

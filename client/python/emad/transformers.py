@@ -57,8 +57,8 @@ _FOLDER = "ema"  # The EMA's subdirectory in each checkpoint.
 _PARTIAL = ".ema"  # The temporary directory, next to the checkpoints, in which the EMA is written first.
 _WEIGHTS = "model.safetensors"
 _USUAL_WEIGHTS = ("model*.safetensors", "pytorch_model*", "adapter_model.*")
-# The file with the update count, run id and extra profiles. It also has the EMA's values if the Trainer saves them in a
-# custom format.
+# The file with the update count, run id and further profiles. It also has the EMA's values if a subclass of the Trainer
+# or the model saves weights in a custom format.
 _EXTRAS = "emad_state.pt"
 
 
@@ -189,7 +189,7 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # mypy does not see t
         path = Path(folder)
         self._update()
         ema, model = self._running(), unwrap(self._trainer.model)
-        # Ignore errors here, so that the write below fails on all participating ranks together.
+        # Ignore a failed mkdir, which could stop one rank alone. The write below then fails on all ranks together.
         with suppress(OSError):
             path.mkdir(parents=True, exist_ok=True)
         if self._is_saved_by_trainer:
@@ -224,7 +224,7 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # mypy does not see t
         self._hooks.enter_context(surrounding(trainer.callback_handler, "on_save", self._checking_layout))
         self._hooks.enter_context(surrounding(trainer.callback_handler, "on_train_end", self._ending))
         self._unlogged, self._saved, self._step = [], None, state.global_step
-        # After a resume, do not log again the scores that log_history has, whether from evaluators or from the Trainer.
+        # After a resume, skip the scores that are already in log_history, so that they are not logged twice.
         self.ema.score_feed.skip(
             line if STEP in line else row_of(line.get("step", 0), line) for line in state.log_history
         )
@@ -338,7 +338,7 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # mypy does not see t
     def _update(self) -> None:
         """Updates the EMA once per step.
 
-        Saving and evaluating call it too, because an earlier callback may do either.
+        Saving and evaluating call it too, because another callback may trigger them before on_step_end() runs here.
         """
         if self._trainer.state.global_step != self._step:
             self._step = self._trainer.state.global_step
@@ -363,7 +363,7 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # mypy does not see t
             raise
 
     def _load_raw(self, load: Callable[..., Any], resume_from_checkpoint: Any, *arguments: Any, **options: Any) -> Any:
-        """Wraps the Trainer's checkpoint loading to hide the EMA's directory, which it would load as a PEFT adapter."""
+        """Wraps the Trainer's checkpoint loading so that it does not load the EMA's directory as a PEFT adapter."""
         ema = Path(resume_from_checkpoint, _FOLDER)
         if not has_adapter(ema) or _FOLDER in getattr(unwrap(self._trainer.model), "peft_config", ()):
             return load(resume_from_checkpoint, *arguments, **options)
@@ -384,7 +384,7 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # mypy does not see t
         return result
 
     def _complete(self, checkpoint: Path) -> None:
-        """Finishes the EMA's directory, in the steps that need the Trainer's own checkpoint files."""
+        """Makes the EMA's directory match the checkpoint's layout. Call it after the Trainer has saved its files."""
         folder, model = checkpoint / _FOLDER, unwrap(self._trainer.model)
         if not self._trainer.args.should_save:
             return
@@ -470,9 +470,9 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # mypy does not see t
 
     @property
     def _is_saved_by_trainer(self) -> bool:
-        """Whether the Trainer's custom code saves the EMA too.
+        """Whether the EMA is saved by swapping it into the model and calling the overridden saving methods.
 
-        This excludes sharded models, for which the Trainer may write nothing, or the optimizer's master weights.
+        That is never done for a sharded model, for which they may write nothing, or the optimizer's master weights.
         """
         return self._saves_in_own_way and not self._running().is_sharded
 

@@ -22,7 +22,7 @@ class Adapter:
 
     _engine: Engine
     _uncalled: tuple[str, ...] = ()
-    """The members that the original class uses in its update. Overriding them has no effect, as the daemon averages."""
+    """Members that the replaced third-party class calls in its update. emad never does, so overrides have no effect."""
 
     @property
     def name(self) -> str:
@@ -135,7 +135,7 @@ class Adapter:
 
     @property
     def _client(self) -> Client:
-        """The client. Scripts for earlier releases use this attribute to query the daemon."""
+        """The daemon's Client. Scripts written for earlier releases of emad use this attribute."""
         return self._engine.client
 
     def _on_result(self) -> None:
@@ -164,7 +164,7 @@ class Adapter:
 
 
 class ModuleAverage(Adapter):
-    """An EMA of a module's state."""
+    """The base class of the adapters that average a whole nn.Module, with its buffers."""
 
     @property
     def is_sharded(self) -> bool:

@@ -109,12 +109,13 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
             self._own = OwnFunction(
                 model, device, {"multi_avg_fn" if avg_fn is None else "avg_fn": function}, self.use_buffers
             )
-        # The engine's generation at which the custom avg_fn's copy was last in sync with the EMA, or -1 if it is not.
+        # With a custom avg_fn, `_own` keeps a local average. It matches the daemon's EMA as long as this value equals
+        # Engine.generation, which a load increments. -1 means that it is out of sync.
         self._own_generation = -1
         self._counter, self._is_strict = Counter(), False
         # Calls such as train() and to() that are applied to `.module` once it is created.
         self._changes: dict[object, Callable[[torch.nn.Module], Any]] = {}
-        # The values and extras of the state that is being loaded.
+        # During load_state_dict(): the entries for `.module`, and the extra data that emad saved with them.
         self._loading: tuple[Mapping[str, Any], Mapping[str, Any] | None] | None = None
         style = ShadowStyle(
             functools.partial(_prepared, weakref.ref(self), device), self.use_buffers, takes_passing=True, device=device
@@ -194,9 +195,10 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         return self._changed(lambda module: module._apply(fn), whole, object())  # type: ignore[no-untyped-call]
 
     def _changed(self, later: Callable[[torch.nn.Module], Any], now: Callable[[], Any], kind: object) -> AveragedModel:
-        """Calls `now` to change this module and its children.
+        """Applies a change such as train() or to() by calling `now`, without creating `.module`.
 
-        If `.module` does not exist yet, `later` is saved for it.
+        If `.module` does not exist yet, `later` is applied to it at its creation. It replaces any pending change of the
+        same `kind`.
         """
         try:
             if self._engine.averaged.existing is None:
@@ -210,8 +212,7 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
             raise
         return self
 
-    # Earlier releases defined these two methods in this class, so they stay. Both read `_modules`, which refreshes
-    # `.module`.
+    # named_children() and named_modules() are redefined only because earlier releases had them in this class.
     named_children = torch.nn.Module.named_children
 
     def named_modules(self, *arguments: Any, **options: Any) -> Iterator[Any]:
@@ -233,7 +234,10 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
             return self._state_dict(arguments, options)
 
     def _state_dict(self, arguments: tuple[Any, ...], options: Mapping[str, Any]) -> Any:
-        """Returns the tensors of `.module` itself, as torch does. Other threads and signal handlers get copies."""
+        """Builds the state dict. As in torch, it shares the tensors of `.module`.
+
+        A call from another thread or from a signal handler gets copies instead.
+        """
         engine, prefix = self._engine, options.get("prefix", arguments[1] if len(arguments) > 1 else "")
         is_beside = not engine.is_between_updates
         if not is_beside:
@@ -326,7 +330,7 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
             self._loading, self._is_strict, self.__dict__["_modules"] = None, False, self._children
 
     def __reduce_ex__(self, _protocol: Any) -> Any:
-        """Makes copies and pickles instances of torch's own AveragedModel, with the averaged module."""
+        """Converts this object to torch's own AveragedModel when it is copied or pickled."""
         _module_of(self)
         made, own = new_original(), vars(self)
         names = (
@@ -352,9 +356,9 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         return (Original, (torch.nn.Module(),), vars(made)) if IS_OLD_TORCH else made.__reduce_ex__(1)
 
     def __setstate__(self, state: Any) -> None:
-        """Unpickles torch's AveragedModel in a program that has patched it with this class.
+        """Turns this object into torch's AveragedModel while a pickle of that class is loaded.
 
-        The result is torch's class.
+        This is called if the program has patched swa_utils.AveragedModel with emad's class.
         """
         self.__class__ = Original  # type: ignore[assignment]
         Original.__setstate__(self, state)  # type: ignore[no-untyped-call]
@@ -369,7 +373,7 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         self._errors = others[-1]
         if (module := self._modules["module"]) is not None:
             add_wrapper_parts(state_dict, module, f"{prefix}module")
-            # Skip quantized weights, for which the EMA always uses the model's.
+            # Do not load frozen quantized weights. They are not averaged, and always come from the trained model.
             for key in base_entries(module, _inside(state_dict, prefix)):
                 del state_dict[prefix + _MODULE + key]
             self._prefix = prefix + _MODULE
@@ -383,7 +387,7 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
             own = [key[len(self._prefix) :] for key in keys.missing_keys if key.startswith(self._prefix)]
             for key in base_entries(module, own):
                 keys.missing_keys.remove(self._prefix + key)
-        # PyTorch is about to raise, so discard what was loaded.
+        # If the load had errors, PyTorch raises after this hook, so discard the loaded values.
         is_refused = self._errors or (self._is_strict and (keys.missing_keys or keys.unexpected_keys))
         if is_refused:
             self._engine.averaged.discard_writes()
@@ -419,9 +423,10 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         self._show_count()
 
     def _parts_of(self, model: torch.nn.Module, options: Options, setup: Setup) -> tuple[ModuleSource, Setup]:
-        """Returns the source and the setup.
+        """Returns the Engine's weight source and setup, adjusted for `use_buffers`.
 
-        `use_buffers` becomes a schedule key if there is one, and otherwise rules.
+        The option is passed as the schedule's key `use_buffers` if the schedule has that key, and otherwise as rules
+        about which tensors to average or copy.
         """
         schedule, copies_buffers = setup.schedule.specification, False
         sets_use_buffers = self._own is None and ("use_buffers=" not in schedule or self.use_buffers)
@@ -450,14 +455,14 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
             if self._own_generation != engine.generation and engine.counted:
                 engine.averaged.refreshed()
                 own.take(engine.averaged.tensors())
-                # The daemon skips updates until training has caught up.
+                # After a resume the EMA may be ahead of training. The daemon then skips this update.
                 is_skipped = engine.averaged.step > engine.updates
             # Mark the local average as out of sync, because Ctrl-C may interrupt the function halfway.
             self._own_generation = -1
-            # This restores the grad mode, because Ctrl-C may keep an inner torch.no_grad() from exiting.
+            # This block restores the grad mode if Ctrl-C keeps a torch.no_grad() inside the function from exiting.
             with torch.set_grad_enabled(torch.is_grad_enabled()):
                 own.update(model, engine.counted)
-            # Restore infinite buffers, such as masks, which the function has turned into NaN.
+            # Restore infinite buffers, such as masks, which the custom avg_fn has turned into NaN.
             if self.use_buffers and self._infinite:
                 masks = [place for place in Places(unwrap(model)).places if name_of(place) in self._infinite]
                 Carrier().carry(None, masks, own.module)
@@ -465,7 +470,10 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
             self._own_generation = -1 if is_skipped else engine.generation
 
     def _prepare_own(self, own: OwnFunction, model: torch.nn.Module) -> bool:
-        """Prepares with the model first, because its raw weights decide whether a stored run is resumed."""
+        """Prepares the engine to push the custom avg_fn's local average, and returns whether that succeeded.
+
+        The trained model goes first, because its weights decide whether a stored run is resumed.
+        """
         engine = self._engine
         return (not engine.is_pending or engine.prepare(model)) and engine.prepare(own.module)
 

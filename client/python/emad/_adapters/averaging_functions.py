@@ -60,7 +60,7 @@ def schedule_of(function: str | Callable[..., Any] | None) -> str | None:
 
 
 def function_of(schedule: str) -> Any:
-    """Returns the avg_fn with which torch's AveragedModel follows this schedule, or the schedule if there is none."""
+    """Converts a schedule to an avg_fn for torch's AveragedModel. Returns it unchanged if torch has no equivalent."""
     found = re.fullmatch(r"(swa)|averaged-model(?::decay=([^,]+))?", _library.schedule(schedule.partition(";")[0]))
     if found is None or ";" in schedule:
         return schedule

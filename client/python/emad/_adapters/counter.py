@@ -17,7 +17,7 @@ class Counter:
 
     def __init__(self) -> None:
         self.shown = 0
-        # The buffer and its version after the last show(). Inference tensors have no version.
+        # The buffer and its version counter after the last show(). Inference tensors have no such counter.
         self._mark: tuple[Any, int | None] = (None, None)
 
     def show(self, buffer: torch.Tensor, count: int) -> None:
@@ -30,8 +30,8 @@ class Counter:
     def assigned(self, buffer: torch.Tensor, may_wait: bool) -> int | None:
         """Returns the value that the script has written into the buffer since show(), or None.
 
-        Writes through `.data` do not change the version. On a GPU they are detected only with `may_wait`, because
-        reading the value synchronizes.
+        Writes through `.data` do not change the version counter. On a GPU they are detected only with `may_wait`,
+        because reading the value synchronizes.
         """
         known, version = self._mark
         is_overwritten = buffer is not known or (version is not None and buffer._version != version)

@@ -60,8 +60,8 @@ _SCALARS: dict[str, Any] = {
     "decay": _NUMBER, "min_decay": _NUMBER, "optimization_step": int, "update_after_step": int, "use_ema_warmup": bool,
     "inv_gamma": _NUMBER, "power": _NUMBER,
 }  # fmt: skip
-# Tracks forgotten updates for objects that have no engine yet. It is not an attribute, because these objects can be
-# pickled.
+# For each EMAModel that is not registered with the daemon yet, the check that warns if the script never calls step().
+# It is not an attribute, because such an EMAModel must stay picklable.
 _unregistered: weakref.WeakKeyDictionary[EMAModel, MissingUpdate] = weakref.WeakKeyDictionary()
 
 
@@ -97,7 +97,7 @@ class EMAModel(LateAdapter):
     _module_name = "ParameterList"  # The model's name in a generated run name, if `model_cls` is not given.
     _uncalled = ("get_decay",)
     _shadows: ShadowList
-    # This class default serves pickles from earlier releases, which lack the attribute.
+    # The module's tensors that are not in the parameter list. Pickles from earlier releases need this default.
     _lacks: Mapping[str, Any] | None = None
 
     def __init__(
@@ -248,7 +248,7 @@ class EMAModel(LateAdapter):
         """
         given = _list_of(parameters)
         self._warn_of_overrides()
-        # This reference keeps the previous container module alive until the engine has the new one.
+        # Keep the module that wraps the previous parameters alive until the engine has switched to the new ones.
         before = self._trained
         has_changed = self._local is not None or before is None or not before.fits(given, _specification(self))
         if has_changed:
@@ -382,9 +382,9 @@ class EMAModel(LateAdapter):
         raise NoModelError("an EMAModel registers with the daemon at its first step(); call this after that")
 
     def _follow(self, parameters: Sequence[torch.Tensor]) -> None:
-        """Registers the EMA, or adapts it to changed parameters or settings.
+        """Registers the EMA with the daemon, or adapts it to changed parameters or settings.
 
-        Then sends any local values to the daemon.
+        Values that were kept in this process until now are sent to the daemon, unless a stored run is resumed instead.
         """
         before = self._trained
         is_same = before is not None and before.has(parameters)
@@ -415,7 +415,7 @@ class EMAModel(LateAdapter):
         setup = Setup(self._schedule_of(trained), ShadowStyle(lambda module: module.requires_grad_(False)))
         kind = getattr(self.model_cls, "__name__", self._module_name)
         engine = start_engine(trained.module, self, self._options, setup, kind, self._lacks)
-        # Drop the optimizer, which would keep the parameters alive.
+        # Drop the reference to the optimizer, which would keep the parameters alive.
         options = dataclasses.replace(self._options, optimizer=None)
         vars(self).update(_shadows=ShadowList(), _started=engine, _trained=trained, _options=options)
         for model in models_of(list(parameters)):
@@ -461,7 +461,7 @@ class ParameterList(torch.nn.Module):
 
 
 class _Local:
-    """The EMA's values and count before it is registered with the daemon."""
+    """The EMA's values and update count before it is registered with the daemon."""
 
     def __init__(
         self, values: Parameters, updates: int, extras: Mapping[str, Any] | None = None, *, is_loaded: bool = False

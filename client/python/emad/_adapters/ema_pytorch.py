@@ -134,21 +134,20 @@ class EMA(LateAdapter, torch.nn.Module):
         # Copy the weights only every `update_every` steps, unless another schedule needs the steps in between.
         every = {} if any(map(options.get, ("profiles", "schedule", "posthoc"))) else {"every": int(update_every)}
         self._options = options_of(self, {**every, **options})
-        # Copies that are pushed instead of the model's ignored and no-EMA tensors, and refreshed only at certain
-        # updates.
+        # Copies of the tensors named by `ignore_names`, `ignore_startswith_names` and `param_or_buffer_names_no_ema`.
+        # They are pushed in place of the model's tensors, so that their EMA changes only when _hold() refreshes them.
         self._held: dict[str, torch.Tensor] = {}
         # For each tensor in `_held`, its attribute path in the model and whether it is ignored.
         self._unaveraged: dict[str, tuple[list[str], bool]] = {}
         self._shadow = _Shadow()
-        # The state that is being loaded. It is kept from _load_from_state_dict() until the online model has been loaded
-        # too.
+        # The state that is being loaded, kept from _load_from_state_dict() until _finish_loading().
         self._loaded: _Loaded | None = None
         self._is_strict = False
         self._counter, self._flag, self._settings = Counter(), Counter(), self._assignable()
         self._counter.show(self.step, 0)
         self._flag.show(self.initted, False)
-        # The progress of update_model_with_ema(): the number of completed calls, the next tensor's index, and its new
-        # values.
+        # The progress of update_model_with_ema(), so that it can continue after Ctrl-C: the number of completed calls,
+        # the index of the next tensor, and that tensor's new values.
         self._move: tuple[int, int, torch.Tensor | None] = (
             0,
             0,
@@ -220,7 +219,7 @@ class EMA(LateAdapter, torch.nn.Module):
         self._warn_of_overrides()
         self._apply_changed_settings()
         is_reset = self._apply_assigned_count()
-        # Open the run before reading the count, because resuming a stored run changes it.
+        # Decide whether to resume a stored run first, because resuming changes the update count.
         if engine.is_pending and not engine.prepare(self.model):
             return
         step, moves = engine.updates, self._move[0]
@@ -452,16 +451,16 @@ class EMA(LateAdapter, torch.nn.Module):
         return self._is_ignored(name) or name in self.param_or_buffer_names_no_ema
 
     def _hold(self, ignored: bool) -> None:
-        """Refreshes the copies of the no-EMA tensors from the model, and with `ignored` those of the ignored tensors.
+        """Copies the model's `param_or_buffer_names_no_ema` tensors to `_held`, and with `ignored` the ignored ones.
 
-        Pushing the same copy repeatedly keeps the tensor's EMA constant.
+        The daemon receives these copies instead of the model's tensors, so their EMA is constant between calls.
         """
         for name, (path, is_ignored) in self._unaveraged.items():
             if ignored or not is_ignored:
                 self._keep(name, attribute_at(unwrap(self.model), path))
 
     def _keep(self, name: str, tensor: Any) -> None:
-        """Stores a copy of the tensor, in place if possible, so that the engine need not look up its address again."""
+        """Copies the tensor into `_held`, in place if possible, so that the engine need not look up a new address."""
         value, held = as_real(tensor).detach(), self._held.get(name)
         if held is None or (held.shape, held.dtype, held.device) != (value.shape, value.dtype, value.device):
             with torch.inference_mode(False):
@@ -481,7 +480,7 @@ class EMA(LateAdapter, torch.nn.Module):
     def _paths(self) -> list[str]:
         """Returns the prefixes that the model's wrappers add to its keys.
 
-        Fabric's wrapper has two paths to the model.
+        Lightning Fabric's wrapper holds the model under two attributes, and so adds two prefixes.
         """
         inner, layers = unwrap(self.model), self.model.named_modules(remove_duplicate=False)
         return [f"{path}." if path else "" for path, module in layers if module is inner]
@@ -493,9 +492,9 @@ class EMA(LateAdapter, torch.nn.Module):
         is_reset = engine.is_between_updates and self._apply_assigned_count()
         state = engine.state()
         values, count = engine.as_saved(state), state.updates or 0
-        if engine.is_between_updates and not is_reset:  # Refresh the count, because a stored run may have been resumed.
+        if engine.is_between_updates and not is_reset:  # Refresh `step`, because a stored run may have been resumed.
             self._show_count()
-        # Save copies, because the buffers keep counting after the EMA's values were read.
+        # Save copies of `initted` and `step`, because later updates change these buffers in place.
         layout[prefix + "initted"], layout[prefix + "step"] = (
             self.initted.new_tensor(count > 0 and not is_reset),
             self.step.new_tensor(count),
@@ -503,7 +502,7 @@ class EMA(LateAdapter, torch.nn.Module):
         layout.update((prefix_of_ema + name, value) for name, value in values.items())
         for name, version in getattr(values, "_metadata", {}).items():
             getattr(layout, "_metadata", {})[(prefix_of_ema + name).rstrip(".")] = version
-        # Use a key, because distributed checkpoints drop `_metadata`.
+        # For a sharded model, save the other profiles under a key, because distributed checkpoints drop `_metadata`.
         if engine.topology.plan is not None and state.others:
             layout[prefix + states.KEY] = states.extras_of(state)
         elif hasattr(layout, "_metadata"):

@@ -15,10 +15,9 @@ from .for_callbacks import CallbackEMA
 
 
 class FinalWeights:
-    """Keeps a model's raw weights in CPU memory, and can put them back temporarily.
+    """Keeps a model's raw (not averaged) weights in CPU memory after training, and can put them back temporarily.
 
-    Unlike a swap, it leaves the EMA in the model at the end, including what other hooks have done to it, such as
-    pruning.
+    Otherwise the model holds the EMA. Changes that other hooks make to it, such as pruning, are preserved.
     """
 
     def __init__(self, ema: CallbackEMA, model: torch.nn.Module, keeps_raw: bool) -> None:

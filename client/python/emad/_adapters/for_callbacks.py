@@ -38,7 +38,8 @@ class CallbackEMA(ModelEMA):
 
     def __init__(self, model: torch.nn.Module, **options: Any) -> None:
         super().__init__(model, **options)
-        # Save all tensors as ordinary keys, because the callbacks load whichever keys a checkpoint has.
+        # Unlike ModelEMA, give a frozen `teacher_model` ordinary state dict keys. The callbacks load whichever keys a
+        # checkpoint has, so older checkpoints still work.
         self._unlisted = ()
         self._options, self._registered = options, _Tensors(model, self._trainable_only)
 
@@ -61,14 +62,14 @@ class CallbackEMA(ModelEMA):
         self._engine.every.load(chosen)
 
     def modes_of(self, model: torch.nn.Module) -> Modes:
-        """Returns a helper that puts the model's layers into their training-time modes to write EMA values."""
+        """Returns a helper that puts layers into training mode to write their weights. In eval mode LoRA is merged."""
         return self._engine.modes_of(model)
 
     def extras(self, is_saved: bool, with_values: bool = False) -> dict[str, Any]:
-        """Returns what a checkpoint needs besides the main profile: the counts, the run's ids and the other profiles.
+        """Returns what a checkpoint needs besides the main EMA: update counts, the run's ids and the other profiles.
 
-        All ranks of a sharded model must call it. Only the rank with `is_saved`, which writes the checkpoint, gets a
-        result. `with_values` adds the main profile in full precision under the key "values".
+        All ranks of a sharded model must call it. The rank that writes the checkpoint passes `is_saved`, and only it
+        gets a result. `with_values` adds the main EMA in full precision under the key "values".
         """
         if not (is_saved or self.is_sharded):
             return {}
@@ -106,7 +107,7 @@ class CallbackEMA(ModelEMA):
     def resume(self, values: Mapping[str, Any], updates: int | None, extras: Mapping[str, Any] | None) -> None:
         """Resumes the run that saved a checkpoint.
 
-        `extras` is None if an earlier release or another library saved it.
+        `extras` is the saved result of extras(), or None if an earlier release or another library wrote the checkpoint.
         """
         state = states.with_extras((extras or {}).get("values", values), updates, None, extras)
         # An empty state is allowed, and makes the EMA start from the model's weights.

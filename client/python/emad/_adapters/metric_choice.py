@@ -56,7 +56,7 @@ class MetricChoice:
     ) -> tuple[dict[str, Value], dict[str, bool]]:
         """Returns the metrics to store, and for each with a known direction whether lower is better.
 
-        `monitored` has that direction for the metrics that the framework uses for checkpointing or early stopping.
+        `monitored` maps the metrics that drive checkpointing or early stopping to whether lower is better.
         """
         chosen, lower = {}, {}
         # Handle monitored metrics first, because a run stores only a limited number of names.
@@ -80,7 +80,7 @@ class MetricChoice:
         return name, name.removeprefix(self._prefix)
 
     def _take_place(self, name: str, monitored: Mapping[str, bool]) -> bool:
-        """Returns whether a metric fits within the limit. Room is reserved for monitored metrics not yet logged."""
+        """Returns whether the run can store this metric. Room is reserved for monitored metrics not yet logged."""
         if name in self._stored:
             return True
         awaited = monitored.keys() - {key for one in (name, *self._stored) for key in self._spellings(one)}

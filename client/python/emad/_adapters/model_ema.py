@@ -54,7 +54,7 @@ class _Decay(float):
 
 
 def _warns_of_third(construct: Any) -> Any:
-    """Wraps the constructor to warn of a third positional argument: `updates` here and in YOLOv7, `tau` in YOLOv5."""
+    """Makes the constructor warn if its third argument is positional: that is `updates` here, but `tau` in YOLOv5."""
 
     @functools.wraps(construct)
     def call(self: Any, *arguments: Any, **options: Any) -> None:
@@ -133,8 +133,8 @@ class ModelEMA(ModuleAverage):
         source.holder = weakref.ref(self)
         style = ShadowStyle(functools.partial(_prepared, self._attributes))
         self._engine = Engine(source, given, self._setup_of(Setup(self._schedule_of(unwrap(model), given), style)))
-        # Keep a frozen teacher out of the state dict's keys. Earlier releases saved none for it, and distributed
-        # checkpoints need matching keys.
+        # state_dict() has no keys for a frozen child named `teacher_model`. Earlier releases saved none, and a
+        # distributed checkpoint fails to load if it lacks a key.
         self._unlisted = source.unlisted
         self._warm_up = WarmUpCheck(self, self.name, self._decay, self.tau, has_decay=not isinstance(decay, Default))
         has_default_tau = isinstance(tau, Default) and given.own_schedule is None
@@ -301,7 +301,8 @@ class ModelEMA(ModuleAverage):
     def _schedule_of(self, module: torch.nn.Module, options: Options) -> Schedule:
         own, yolo = options.own_schedule, f"yolo:decay={self._decay!r},tau={self.tau!r}"
         if own is None:
-            # Earlier releases never chose the fused form, so a stored run with the plain one is accepted too.
+            # Ultralytics 8.4 averages with lerp (form=fused). Runs that earlier releases stored without it may resume
+            # too.
             return Schedule(f"{yolo},form=fused", (yolo,), True) if rounds_fused(module) else Schedule(yolo, (), True)
         pairs = _library.schedule(own.partition(";")[0]).partition(":")[2].split(",")
         given = {"decay": (self._decay, DECAY), "tau": (self.tau, TAU)}

@@ -127,8 +127,8 @@ class ModelEmaV3(AveragedModel):
         has_own_schedule = engine.options.own_schedule is not None
         is_other = not has_own_schedule and step != following and self._decay_at(step) != self._decay_at(following)
         schedule = updates = None
-        # Set the schedule explicitly at the first update. A loaded state may start a new run, which would not inherit
-        # the stored run's constant decay.
+        # Always set the schedule at the first update. The current one may be a stored run's constant decay, which would
+        # be lost if a loaded state then started a new run.
         is_undecided = engine.is_pending or (step is None and not self._is_counting)
         sets_schedule = is_other or (is_undecided and not has_own_schedule)
         if sets_schedule:

@@ -78,7 +78,7 @@ class ExponentialMovingAverage(Adapter):
     ) -> None:
         self._decay, self._counts = _checked(decay), bool(use_num_updates)
         self._collected: list[torch.Tensor] | None = None
-        # The swapped parameters inside average_parameters(), until store() is called.
+        # The parameters that average_parameters() has swapped the EMA into. A call to store() clears this.
         self._swapped: Sequence[torch.Tensor] = ()
         self._shadows = ShadowList()
         given, chosen = options_of(self, options), _list_of(parameters)
@@ -87,11 +87,11 @@ class ExponentialMovingAverage(Adapter):
         self._parameters = source = ParameterSource(
             chosen, self._names, kind, type(self).__name__, are_named=module is not None
         )
-        # Sharding and master weights need a module, so such parameters are put into a container module.
+        # Sharded parameters and the option `weights=` work only with a module, so wrap the parameters in one.
         is_held = given.group is not None or given.weights is not None or any(map(is_dtensor, chosen))
         self._holder = self._holder_of(chosen) if is_held else None
         self._held = chosen if is_held else []
-        # Keep the module that joins the pipeline stages alive, because it has no other owner.
+        # unwrap() wraps a list of pipeline stages in a new module. Keep that alive, because it has no other owner.
         self._stages = unwrap(module) if is_held and is_stage_list(module) else None
         self._module = weakref.ref(unwrap(module)) if is_held and module is not None else None
         with source.holding(chosen):

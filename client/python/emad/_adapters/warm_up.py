@@ -24,17 +24,17 @@ DECAY, TAU = Default(0.9999), Default(2000)
 
 
 class WarmUpCheck:
-    """Reports a warm-up that is too long, at most once: at save() or score(), or else when the EMA or program ends."""
+    """Warns at most once if the warm-up is too long: at save() or score(), or else at close() or program exit."""
 
     def __init__(self, ema: object, name: str, decay: float, tau: float, *, has_decay: bool) -> None:
         """`has_decay` means that the script has passed `decay`, and so expects the corresponding averaging length."""
         self._name, self._decay, self._tau, self._has_decay = name, decay, tau, has_decay
         self.updates = 0
-        """The count after the latest update. It stays 0 in a script that only reads the EMA."""
+        """The update count after the latest update(). It stays 0 in a script that only reads the EMA."""
         self._finalizer = weakref.finalize(ema, self._check)
 
     def on_result(self) -> None:
-        """Called after save() or score(). It warns now, because a notebook may never exit."""
+        """Runs the check after save() or score() if the script passed `decay`, because a notebook may never exit."""
         warns_now = self._has_decay and self._finalizer.alive and self._is_too_short()
         if warns_now:
             self.cancel()

@@ -68,7 +68,7 @@ def start_engine(
 ) -> Engine:  # fmt: skip
     """Starts an engine whose main profile uses the schedule in `setup`, which overrides the options.
 
-    `kind` names the model in a generated run name, instead of its class. For `lacks`, see WeightSource.lacks.
+    `kind` replaces the model's class name in a generated run name. `lacks` describes the tensors that are left out.
     """
     profiles = {name: one for name, one in (options.profiles or {}).items() if name != options.profile}
     options = dataclasses.replace(options, schedule=setup.schedule.specification, profiles=profiles)
@@ -78,7 +78,7 @@ def start_engine(
 
 
 def unwrapped_extras(extras: Mapping[str, Any] | None) -> Mapping[str, Any] | None:
-    """Returns emad's extras from a state. An earlier release nested them in a ModelEMA's state, so unwrap that."""
+    """Returns the extra data that emad saved with a state dict, unwrapping the nested format of an earlier release."""
     if extras is None or "entries" not in extras:
         return extras
     found: Mapping[str, Any] | None = extras["entries"].get(states.KEY) or (extras["metadata"] or {}).get("", {}).get(

@@ -28,8 +28,8 @@ _ADVICE = "'emactl checkpoint' tries at once"
 # These errors mean that the daemon is gone or is an older release.
 _NO_ANSWER = (Error, OSError, LookupError, ValueError)
 
-# The causes that were already reported. There are two sets because Python may run the exit handler before or after it
-# closes the remaining trainers, and whichever comes second must not repeat the warning.
+# The causes of failed writes that were already reported, when a trainer closed and by the exit handler. Python may run
+# the two in either order, and whichever comes second must not repeat the warning.
 _causes_at_close: set[str] = set()
 _causes_at_exit: set[str] = set()
 
@@ -49,7 +49,7 @@ class DiskCheck:
     def __init__(self, link: _Link, name: str, rank: int) -> None:
         self._link, self._name, self._rank, self._epoch = link, name, rank, 0
         self.is_wanted = False
-        """Whether to check at all. It is False until the trainer has registered, and when it is being replaced."""
+        """Whether to check at all. It is False until the trainer has registered, and if a new trainer replaces it."""
 
     def run(self, epoch: int) -> None:
         """Warns if the checkpoint fails, now or later, and never raises. `epoch` identifies the closed trainer."""
@@ -78,7 +78,7 @@ class DiskCheck:
         has_other_trainer = bool(attached) and not is_leaving
         if checkpoint is None or has_other_trainer:
             return None
-        # Do not wait for a step that lacks a rank, because it may never complete.
+        # Do not wait for a step that some rank has not pushed, because it may never complete.
         is_updating = shown["lag"] and not shown["waits_for"]
         is_unfinished = is_leaving or is_updating or checkpoint["writing"]
         if is_unfinished:

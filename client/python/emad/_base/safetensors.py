@@ -18,7 +18,7 @@ SAVED_AS = "emad.saved_as"
 """The attribute that says how to build a Hugging Face checkpoint's tensors from the EMA's (_models/saved_as.py)."""
 
 LACKS = "emad.lacks"
-"""The attribute that summarizes the state_dict entries which the daemon lacks: {"count": 3, "first": NAME}."""
+"""The attribute that summarizes which state_dict entries the EMA does not store: {"count": 3, "first": NAME}."""
 
 OWN_ATTRIBUTES = frozenset((TIED, SAVED_AS, LACKS))
 """The attributes that emad sets for its own use."""

@@ -27,7 +27,7 @@ _logged: set[str] = set()
 
 
 def log_state_directory(client: _Client) -> None:
-    """Logs the warnings. warnings.warn() would break scripts in containers that turn warnings into errors."""
+    """Logs problems with the state directory. warnings.warn() would break scripts that turn warnings into errors."""
     if client in _asked:
         return
     _asked.add(client)

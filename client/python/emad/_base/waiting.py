@@ -67,8 +67,8 @@ def reported(library: ctypes.CDLL) -> Iterator[None]:
     reports = _reports(raised)
     next(reports)
     callback, outer = _REPORT(reports.send), (_thread.reports, _thread.callback)
-    # Restore the outer callback only if it is running, which means that this call comes from a signal handler inside
-    # it. Any other callback is a leftover from Ctrl-C.
+    # The previous callback is restored afterwards only if it is still running, as when a signal handler inside it made
+    # this call. Otherwise it is a leftover from a call that Ctrl-C interrupted.
     is_nested = outer[0] is not None and inspect.getgeneratorstate(outer[0]) == inspect.GEN_RUNNING
     try:
         _thread.install(library, reports, callback)

@@ -1,8 +1,7 @@
 """A device-independent interface to PyTorch's streams, events, memory statistics and pinned memory.
 
-CUDA is used through torch.cuda, and other devices through torch.accelerator (PyTorch 2.7). CUDA avoids
-torch.accelerator because freeing one of its events would create a context on the thread's current device, which may not
-be the model's.
+CUDA is used through torch.cuda, and other devices through torch.accelerator (PyTorch 2.7). With CUDA, freeing an event
+of torch.accelerator would create a context on the thread's current device, which may not be the model's.
 """
 
 from __future__ import annotations

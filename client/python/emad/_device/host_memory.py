@@ -108,7 +108,7 @@ class HostMemory:
     def take(self, timeout: float, stage: c_uint32) -> HostCopy | None:
         """Acquires a staging buffer and stores its index in `stage`. Returns None if none is free yet.
 
-        If no push is in flight, the daemon is asked for a buffer, for up to `timeout` seconds. With 0 it is not asked.
+        If no push is in flight, it requests one from the daemon and waits up to `timeout` seconds. 0 sends no request.
         """
         while True:
             if self._mapping is None:

@@ -7,8 +7,8 @@ from typing import Any
 
 from .._push.pace import Cost
 
-# CUDA spins when a stream's launch queue is full, and does not report that it did. So if an update makes at least this
-# many calls, each of which may launch several operations, all of their time counts as waiting for the copy.
+# When a stream's launch queue is full, CUDA busy-waits, which looks like CPU work. An update with at least this many
+# launches may have filled the queue, so its time counts as waiting for the copy.
 _MAY_BLOCK_COUNT = 128
 
 
@@ -16,7 +16,7 @@ class Launches:
     """Counts and times the kernel launches and copies of one update."""
 
     def __init__(self, training: Any) -> None:
-        """`training` is the training stream. Launch time is free as long as that stream still has earlier work."""
+        """`training` is the training stream. Time is counted only once that stream has finished its earlier work."""
         self._began, self._reached = time.monotonic(), training.record_event()
         self._count = 0
         self._is_idle = self._was_busy = False

@@ -16,8 +16,9 @@ from .launches import Launches
 from .passing import Passing
 from .snapshot import Gathered
 
-# With `optimizer=`, emad promises to use at most 128 MiB of GPU memory. These limits leave room for the allocator's
-# rounding, and for PyTorch's temporary copy of a non-contiguous piece.
+# The largest model that is copied whole on the GPU, and the size of the buffer through which a larger one is copied in
+# pieces. With `optimizer=`, emad promises to use at most 128 MiB of GPU memory. Both limits leave room below that for
+# the allocator's rounding, and for PyTorch's temporary copy of a non-contiguous piece.
 _FULL_BYTES_MAX = 120 << 20
 _PASSING_BYTES = 80 << 20
 _FREE_PART = 8  # By default, a full copy of the weights may use at most 1/8 of the free GPU memory.
@@ -110,8 +111,8 @@ class Snapshot:
     @staticmethod
     def _hold(copies: Sequence[_Copy], events: list[Any]) -> None:
         for copy in copies:
-            # A graph capture cannot wait for an outside event. It need not: the device is synchronized before a
-            # capture.
+            # A stream that is capturing a CUDA graph cannot wait for an event from outside the graph. There is no need
+            # to, because PyTorch synchronizes the device before a capture.
             if not is_recording(copy.part.device):
                 current = current_stream(copy.part.device)
                 events.append(current.record_event())
@@ -170,7 +171,7 @@ class Snapshots:
         return [index for part in self._parts for index in part.read_later]
 
     def fit(self, tensors: Sequence[torch.Tensor]) -> bool:
-        """Returns whether the tensors still have their devices and dtypes. Models move as a whole, so a few suffice."""
+        """Returns whether devices and dtypes are unchanged. One tensor per device suffices, as models move whole."""
         return all(tensors[i].device == device and tensors[i].dtype == dtype for i, device, dtype in self._first)
 
     def prepare(self, tensors: Sequence[torch.Tensor]) -> Snapshot:

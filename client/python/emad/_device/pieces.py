@@ -52,7 +52,7 @@ def to_cpu(tensor: torch.Tensor, dtype: torch.dtype | None = None, *, copy: bool
     if tensor.is_cpu or cannot_split:
         return tensor.to(device="cpu", dtype=dtype, copy=copy)
     made = torch.empty_like(tensor, device="cpu")
-    # PyTorch makes a contiguous GPU copy of a tensor with gaps, so copy such a tensor in pieces.
+    # PyTorch makes a contiguous GPU copy of a non-dense tensor, so copy such a tensor in pieces.
     for target, value in [(made, tensor)] if made.stride() == tensor.stride() else in_pieces(made, tensor):
         target.copy_(value)
     return made.to(dtype=dtype)

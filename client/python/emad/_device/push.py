@@ -81,8 +81,8 @@ class DevicePusher:
     ):
         """Allocates the GPU buffers for copying `tensors`.
 
-        `buffers` holds the indices of the tensors that a forward pass may change. `may_wait` is the value that push()
-        is expected to get.
+        `buffers` holds the indices of the tensors that a forward pass may change. `may_wait` is the expected value
+        of that argument of push(), which decides the size of the GPU buffers.
         """
         self._trainer, self._stages = trainer, trainer.stages()
         self._device_buffer = device_buffer
@@ -100,7 +100,8 @@ class DevicePusher:
         self._dtypes = [torch_dtype(source.dtype) for source in trainer.sources]
         for index in range(len(trainer.sources)):
             trainer.release(index)  # Free the memory that was used to push the initial weights.
-        # Functions that remove the hooks which call fence() before the steps of optimizers that emad was not given.
+        # Optimizers that were not passed to emad get hooks that call fence() before a step. These functions remove
+        # them.
         self._watch: list[Callable[[], None]] = []
         self.check(tensors)
         device = device_of(tensors)
@@ -136,8 +137,8 @@ class DevicePusher:
     def push(self, step: int, tensors: Sequence[torch.Tensor], enclosure: Enclosure | None, may_wait: bool) -> None:
         """Starts pushing the tensors' current values. Unless `may_wait` is set, they may be modified right away.
 
-        `may_wait` promises that fence() is called before any parameter changes. The promise is relied on only if
-        on_step() was called since the last push. Raises BusyError if the daemon has stalled.
+        `may_wait` promises that fence() is called before any parameter changes. It is ignored unless on_step() has
+        been called since the last push. Raises BusyError if the daemon has stalled.
         """
         with self._stages.lock:
             if may_wait != self._may_wait:
@@ -148,7 +149,7 @@ class DevicePusher:
                 copy = self._copy_free(stage)
                 if copy is None:
                     self._stages.omit(step)
-                    return  # The next snapshot is weighted to cover this step too.
+                    return  # No buffer is free. The next push gets more weight, to cover this step too.
                 assert self._snapshots is not None
                 may_wait, self._has_seen_step = may_wait and self._has_seen_step, False
                 self._latest = snapshot = self._snapshots.prepare(tensors)
@@ -180,7 +181,7 @@ class DevicePusher:
                 self._latest = None
 
     def on_step(self) -> None:
-        """Called on each optimizer step. Replaying a step from a CUDA graph does not call it."""
+        """Records that the optimizer's step hook has run. It does not run when a step is replayed from a CUDA graph."""
         self._has_seen_step = self._snapshots is not None and not self._snapshots.are_recorded()
 
     def take_outcome(self) -> Outcome | None:
@@ -315,7 +316,7 @@ class DevicePusher:
     def _await_stage(self, stage: c_uint32) -> tuple[HostCopy | None, float]:
         """Waits for a staging buffer.
 
-        Also returns the GPU's idle time, the only part of the wait that slows training.
+        Returns the buffer, and how long the GPU was idle meanwhile. Only that part of the wait slows training down.
         """
         training, idle = current_stream(self._device), 0.0
         idle_max = min(_IDLE_SECONDS_MAX + self._layout.byte_count / _BYTES_PER_SECOND_MIN, self._timeout / 2)

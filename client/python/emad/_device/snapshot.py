@@ -125,7 +125,7 @@ class Gathered:
     """Copies the tensors of one device through a GPU buffer that holds all of them."""
 
     read_later: Sequence[int] = ()
-    """This is empty, because no tensor is read after take() returns."""
+    """The indices of the tensors that are still read after take() returns. With a full GPU copy there are none."""
 
     def __init__(
         self,

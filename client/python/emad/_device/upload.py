@@ -75,7 +75,7 @@ def _fill_device(device: torch.device, pairs: list[tuple[torch.Tensor, torch.Ten
         inside[:byte_count].copy_(host[:byte_count], non_blocking=True)
         read = current_stream(device).record_event()
         _spread(members, inside, places)
-        read.synchronize()  # Wait after the last batch too, or the next call might have to pin more memory.
+        read.synchronize()  # `host` is reused by the next batch, or through PyTorch's cache by the next call.
         first = end
 
 

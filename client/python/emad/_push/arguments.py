@@ -100,7 +100,7 @@ def left_out_of(tensors: Mapping[str, Any], pieces: Pieces) -> dict[str, str]:
 
 
 def check_count(tensor_count: int) -> None:
-    """Raises LimitError for too many tensors. Describing them all to the C library first would take seconds."""
+    """Raises LimitError for too many tensors. The C library checks this too, but only after seconds of preparation."""
     if tensor_count > _TENSOR_COUNT_MAX:
         raise LimitError(f"{tensor_count} tensors: a model has at most {_TENSOR_COUNT_MAX}")
 

@@ -20,8 +20,8 @@ _SMALL_BYTES = 2048  # Tensors count as small if their average size is at most t
 
 _SLICE_MS = milliseconds(SLICE_SECONDS)
 
-# At most two failures are expected, from the previous push and from this one. The limit prevents an endless loop if the
-# library keeps reporting one.
+# emad_fence() reports one error per call, and at most two are expected: from the previous push and from the current
+# one. This limit on the calls prevents an endless loop.
 _FAILURES_MAX = 4
 
 
@@ -77,7 +77,7 @@ class Background:
         """Pushes the tensors, which must have been passed to Reading.take().
 
         With `may_wait` the caller promises not to change them until wait_copied() has returned, so they can be copied
-        in the background. Many small tensors are still copied at once, which is faster than checking each for changes.
+        in the background. Many small tensors are copied right away, which is faster than checking each for changes.
         """
         copies_in_background = may_wait and not self.are_small and not self._is_behind
         if copies_in_background:
@@ -93,7 +93,7 @@ class Background:
     def _push_now(self, step: int) -> None:
         """Copies the tensors in this thread.
 
-        The library's thread waits for a free buffer, so that Ctrl-C still works.
+        The wait for a free staging buffer is left to the C library's thread, so that Ctrl-C still works in this one.
         """
         self.loan.recall()
         self._failure = begin_push(lambda: int(self._library.emad_reserve_begin(self._handle))) or self._failure

@@ -15,7 +15,7 @@ from .._errors import Error
 from .._warn import Once, PerformanceWarning
 from .pace import Cost, Pace, Slowness, Trial, choose_every, every_limit
 
-_LATE_UPDATE = 100_000  # A schedule's final decay is taken at this update, when any warm-up is over.
+_LATE_UPDATE = 100_000  # The decay at this update counts as a schedule's final decay, as any warm-up is over.
 # An EMA that was read after 12 of the last 16 updates is assumed to be a teacher model.
 _RECENT_UPDATES, _TEACHER_READS = 16, 12
 
@@ -60,9 +60,9 @@ class Every:
             self.chosen = most
 
     def limit(self, schedule: str, decay: Callable[[], float]) -> None:
-        """Lowers an automatic interval that is too large for the schedule, as it may be after a load.
+        """Lowers the interval that "auto" has chosen if it is too large for the decay, as it may be after a load.
 
-        `decay` returns the result of auto_decay().
+        `decay` is a function that returns the lowest decay of all profiles.
         """
         conditions = self.value, schedule, torch.are_deterministic_algorithms_enabled()
         if conditions != self._limited_for:
@@ -77,8 +77,8 @@ class Every:
     def choose(self, name: str, cost: Cost, decay: Callable[[], float], agree: Callable[[int], int]) -> None:
         """Records the cost of one of the first updates, and chooses the interval after the last of them.
 
-        Call it in each update while `chosen` is None, on all ranks. `decay` returns the result of auto_decay(). `agree`
-        takes this rank's proposal, and returns the interval for all ranks.
+        Call it in each update while `chosen` is None, on all ranks. `decay` returns the lowest decay of all profiles.
+        `agree` takes this rank's proposal, and returns the interval for all ranks.
         """
         if not self._trial.add(time.monotonic(), cost):
             return
@@ -141,8 +141,8 @@ def auto_decay(profiles: Iterable[str]) -> float:
     for profile in profiles:
         schedule = _library.text(profile.partition("=")[2].partition(";")[0], "schedule")
         rhythm, rest, decay = ctypes.c_uint64(), ctypes.c_uint64(), ctypes.c_double()
-        # precision=model promises results that are bit-identical to an in-process EMA, and a schedule that skips
-        # updates needs the weights of particular steps.
+        # Two kinds of schedule need every copy: precision=model, which promises bit-identical results to an in-process
+        # EMA, and one that averages only at particular steps (rhythm > 1).
         if b"precision=model" in schedule.replace(b" ", b""):
             return 0.0
         if library.emad_schedule_rhythm(schedule, ctypes.byref(rhythm), ctypes.byref(rest)) != 0 or rhythm.value > 1:

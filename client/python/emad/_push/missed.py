@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from .._warn import DaemonWarning, warn
 
-# A diverged run has every update refused, so another warning comes only after about this many good updates.
+# After a refused update, the next warning needs this many accepted ones first. A diverged run has all of them refused.
 _QUIET_UPDATES = 100
 
 _log = logging.getLogger("emad")
@@ -32,7 +32,7 @@ class Counts(NamedTuple):
 
 
 def counts_of(library: ctypes.CDLL, trainer: c_void_p, timeout_ms: int = 0) -> Counts:
-    """Returns the counts of one registration. `timeout_ms` is passed to emad_trainer_missed()."""
+    """Returns one trainer's counts of missed updates, waiting up to `timeout_ms` for its latest pushes."""
     refused, lost, partial = c_uint64(), c_uint64(), c_uint64()
     library.emad_trainer_missed(trainer, timeout_ms, byref(refused), byref(lost))
     library.emad_trainer_partial(trainer, byref(partial))
@@ -45,12 +45,12 @@ class Missed:
     def __init__(self, name: str) -> None:
         self.name = name
         self._total = Counts()  # The sum of the counts of closed registrations.
-        self._skipped = 0  # The updates that closed registrations have skipped because of their policy.
+        self._skipped = 0  # The updates that closed registrations skipped because the daemon lagged.
         self._refused = 0  # The number of refusals in the open registration when it was last checked.
         self._quiet = _QUIET_UPDATES  # The number of updates since the last refusal.
 
     def warn_refused(self, refused: int, cause: Callable[[], str]) -> None:
-        """Warns if refusals have begun. Call it after each update, with Counts.guarded of the open registration."""
+        """Warns if the daemon has begun to refuse updates. Call it after each update, with Counts.guarded."""
         if refused <= self._refused:
             self._quiet += 1
             return
@@ -71,9 +71,9 @@ class Missed:
         self._refused = 0
 
     def log_total(self) -> None:
-        """Logs the totals.
+        """Logs how many updates were not averaged.
 
-        It does not warn, because a filter that turns warnings into errors would interrupt close().
+        warnings.warn() is avoided, because a filter that turns warnings into errors would interrupt close().
         """
         total, skipped = self._total, self._skipped
         self._total, self._skipped = Counts(), 0

@@ -18,7 +18,7 @@ _MARGIN = 1.25  # The time between snapshots should exceed the time to copy and 
 # windows in a row, so that one checkpoint or pause does not trigger it.
 _WINDOW_SECONDS, _WINDOW_SNAPSHOTS, _SLOW_WINDOWS = 1.0, 10, 3
 
-_LOST_SECONDS_MIN = 30.0  # A smaller total loss is not worth a warning, even if it is a large part of a short script.
+_LOST_SECONDS_MIN = 30.0  # There is no warning until this much time is lost, even in a short script.
 
 TRIAL_UPDATES = 24
 """The number of updates that are measured before every="auto" is chosen."""
@@ -77,7 +77,7 @@ class Pace:
     """Detects when copying the weights slows training down for a sustained time."""
 
     def __init__(self) -> None:
-        self._slow_windows = -1  # Starting at -1 keeps the first window from counting.
+        self._slow_windows = -1  # The number of slow windows in a row. -1 keeps the first one from counting.
         self._lost = 0.0  # The seconds that were lost in all slow windows.
         self._open(None)
 
@@ -86,7 +86,7 @@ class Pace:
         self._costs: list[Cost] = []  # The cost of each update in the current window.
 
     def add(self, now: float, cost: Cost, is_snapshot: bool, every: int) -> Slowness | None:
-        """Records an update that ended at `now`, and its cost. Returns a Slowness once that has lasted long enough."""
+        """Records an update that ended at `now`. Returns a Slowness once training has been slow for long enough."""
         if self._began is None:
             self._open(now)
             return None
@@ -114,9 +114,9 @@ class Trial:
         return len(self._updates) >= TRIAL_UPDATES
 
     def finding(self) -> Slowness | None:
-        """Returns a Slowness, or None if the copies and the daemon keep up.
+        """Returns the measured slowdown, or None if the copies and the daemon keep up with training.
 
-        The time that update() itself computes is ignored, because it is no reason to skip updates.
+        The CPU time of update() itself is ignored, because it is no reason to skip updates.
         """
         counted = list(zip(self._updates[_WARMUP_UPDATES - 1 :], self._updates[_WARMUP_UPDATES:]))
         step = _typical([now - before - cost.queue - cost.copy for (before, _), (now, cost) in counted])

@@ -56,7 +56,7 @@ def manifest_of(
     trained: Mapping[str, int],
     marked: Iterable[str],
 ) -> tuple[Any, int]:
-    """Returns the C array of struct emad_tensor for a registration, and its length. It keeps its pointers alive."""
+    """Returns the C array of struct emad_tensor for a registration, and its length. It owns the data it points to."""
     buffers, marked = set(buffers), set(marked)
     for name in [*pieces, *sorted(buffers | marked)]:
         if name not in tensors:

@@ -1,4 +1,4 @@
-"""Loads given values into a profile ("seeding"). They may be wider than the weights, as float32 is for bfloat16."""
+"""Overwrites a profile's EMA with given values ("seeding"), which may have a higher precision than the weights."""
 
 from __future__ import annotations
 
@@ -25,7 +25,10 @@ class Seed:
     """Holds tensors in the form that emad_seed() takes."""
 
     def __init__(self, registered: Sequence[Source], tensors: Sequence[Any], dtype: Any) -> None:
-        """Casts the CPU `tensors` to `dtype` where the weight is narrower. The default is the widest dtype given."""
+        """Casts each of the CPU `tensors` to `dtype` if its registered weight has a narrower dtype.
+
+        By default `dtype` is the widest dtype among `tensors`.
+        """
         given = [describe(source.name, tensor) for source, tensor in zip(registered, tensors)]
         wider = {
             kind

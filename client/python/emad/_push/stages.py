@@ -56,7 +56,7 @@ class Stages:
         _library.check(self.library.emad_stage_return(self._open_handle(), byref(mapped), stage))
 
     def push(self, step: int, mapped: CStages, stage: int, fill: Any, context: int) -> Error | None:
-        """Makes the library's thread call fill(context) and push the buffer. Returns the error of an earlier push."""
+        """Pushes a buffer in the background, once fill(context) has returned. Returns the error of an earlier push."""
         handle = self._open_handle()
         return begin_push(
             lambda: int(self.library.emad_stage_push_begin(handle, step, byref(mapped), stage, fill, context))

@@ -18,7 +18,7 @@ _UNLOCK_SECONDS = 1.0
 
 
 def lock(client: Connection, name: str, seconds: float = 0) -> bool:
-    """Returns whether this client got the lock within `seconds`. An older daemon has no locks, and counts as True."""
+    """Returns whether this client got the lock within `seconds`. Returns True if the daemon is too old for locks."""
     due = time.monotonic() + seconds
     while True:
         try:
@@ -37,7 +37,7 @@ def unlock(client: Connection, name: str) -> None:
 
 
 def keep_run_open(client: Connection, name: str, owner: object) -> Callable[[], None]:
-    """Makes evaluators wait for further training under the name, without keeping another job from taking it.
+    """Marks the run `name` as unfinished, so that evaluators keep waiting. Other jobs can still take the name.
 
     This lasts until the returned function is called or `owner` is garbage collected. It has no effect with an older
     daemon.

@@ -44,7 +44,7 @@ from .nodes_view import NodesView
 _Answer = TypeVar("_Answer")
 
 _ADVANCE_SECONDS = 1.0  # how long a reader waits for a step that training has not reached yet
-_RESTORING = ("seeded", "rewound", "continued")  # the history entries that show that a resume restored a version
+_RESTORING = ("seeded", "rewound", "continued")  # the kinds of history entry that resuming a run writes
 _PAUSE_SECONDS = 0.05
 _HEADER_BYTES = 16384  # read only this much of a safetensors header at first; the rest is usually padding
 
@@ -62,7 +62,7 @@ class Wish(NamedTuple):
 
 
 class _Header(NamedTuple):
-    """The shapes of a daemon's tensors, and its MARK attribute, which relates its shard to those of other nodes."""
+    """The shapes of a daemon's tensors, and the `emad.nodes` attribute that says which shard of the EMA they are."""
 
     shapes: dict[str, tuple[int, ...]]
     mark: dict[str, Any]
@@ -76,7 +76,7 @@ class _Nodes:
         self._threads = threads
 
     def ask(self, question: Callable[[int, Connection], _Answer]) -> list[_Answer]:
-        """Returns each daemon's answer. If one fails, closes the others' views and raises an error that names it."""
+        """Returns each daemon's answer. If a daemon fails, closes the opened views and raises with its URL."""
         asked = [self._threads.submit(question, index, client) for index, client in enumerate(self.clients)]
         answers: list[_Answer] = []
         failures: list[Error] = []
@@ -110,8 +110,8 @@ def open_view(clients: Sequence[Connection], wish: Wish, timeout: float | None) 
     try:
         return _open_common(clients, wish, timeout)
     except NoModelError:
-        # A node that joined the run later lacks its earlier best versions (NAME@STEP). Try without that node: the MARK
-        # attributes of the others show whether their shards are complete.
+        # A node that joined the run later lacks its earlier best versions (NAME@STEP). Try without that node. The other
+        # nodes may have all the shards, which _open_common() checks.
         holders = [client for client in clients if re.search(r"@\d+$", wish.model) and _is_sharded_at(client, wish)]
         if len(holders) in (0, len(clients)):
             raise
@@ -135,7 +135,7 @@ def _open_common(clients: Sequence[Connection], wish: Wish, timeout: float | Non
             deadline = time.monotonic() + seconds
         before = first = wish.min_step or 0
         while True:
-            # These almost empty views keep a local daemon's version in memory until its tensors are read.
+            # These views contain no weights. They only keep a local daemon from freeing the version before it is read.
             opened: list[View] = []
             latest = wish.step or 0
             try:
@@ -326,7 +326,7 @@ class _Parts:
         self._elements = None if wish.module is None else _elements_of(wish.module, self.boxes)
 
     def witness(self, index: int) -> list[str]:
-        """Returns [STEPS] if the daemon has that probe tensor, which is read before the weights, or else []."""
+        """Returns the tensors to read before the weights: STEPS, if the daemon has that record of averaged steps."""
         return [STEPS] if STEPS in self._headers[index].shapes else []
 
     def names(self, index: int) -> list[str] | None:
@@ -340,7 +340,7 @@ class _Parts:
         return None if self._elements is None else self._elements.get(self.order.index(index), [])
 
     def _missing(self) -> str:
-        """Returns the end of an error message that names a missing node, or "" if no shard is missing."""
+        """Returns an error message suffix that names a node whose shard is missing, or "" if none is."""
         marks = [header.mark for header in self._headers]
         count = max(mark.get("nodes", 0) for mark in marks)
         shards = {mark.get("shard") for mark in marks}

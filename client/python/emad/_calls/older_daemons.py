@@ -11,7 +11,7 @@ from .._view import View, versions_of
 
 
 def open_kept_step(daemon: Connection, model: str, step: int, open_model: Callable[[str], View]) -> View | None:
-    """Opens a step that an older daemon keeps on disk for a score, or returns None if the current run has none.
+    """Opens an evaluated step that an older daemon keeps on disk. Returns None if the current run lacks that step.
 
     Such a daemon serves the step only under the name MODEL@STEP, whichever run wrote it, so the run is checked here.
     """

@@ -1,4 +1,4 @@
-"""Implements posthoc=, which adds two profiles from whose snapshots `emactl tune` reconstructs any EMA length."""
+"""Implements posthoc=, which adds two EMAs. From their snapshots, `emactl tune` reconstructs an EMA of any length."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ _log = logging.getLogger("emad")
 LENGTHS = {"posthoc-short": 0.05, "posthoc-long": 0.1}
 """Maps each added profile to its relative standard deviation, as in EDM2 (Karras et al., 2024)."""
 
-_NOTABLE_BYTES = 2**20  # from this snapshot size on, the cost is logged as a warning
-_SNAPSHOTS = 20  # the count that tune recommends; used for estimates, as the run's length is unknown
+_NOTABLE_BYTES = 2**20  # for snapshots this large, report_cost() logs a warning instead of info
+_SNAPSHOTS = 20  # the snapshot count that `emactl tune` recommends; disk estimates assume it
 _CHECKPOINT_KEEP = 2  # the default of checkpoint-keep=, for a daemon that does not report it
-_OTHER_SCORED = 7  # the sum of the daemon's EVALUATED_COUNT_MAX and FORMER_BEST_COUNT_MAX
+_OTHER_SCORED = 7  # other scored versions that the daemon keeps: EVALUATED_COUNT_MAX + FORMER_BEST_COUNT_MAX
 
 
 def check_interval(posthoc: int | None) -> int | None:
@@ -52,7 +52,7 @@ def is_shard(shown: Mapping[str, Any]) -> bool:
 
 def report_cost(client: Connection, model: str, interval: int) -> None:
     """Logs how much memory and disk space the post-hoc profiles cost."""
-    with contextlib.suppress(Error):  # the next update reports a failing daemon
+    with contextlib.suppress(Error):  # if the daemon fails, the next update reports it
         shown = client.show(model)
         if any(";copy=*;" in profile["specification"] for profile in shown["profiles"] if profile["name"] in LENGTHS):
             warn(
@@ -60,7 +60,7 @@ def report_cost(client: Connection, model: str, interval: int) -> None:
                 UsageWarning,
             )
         size = sum(profile["image_bytes"] for profile in shown["profiles"] if profile["name"] in LENGTHS)
-        # Checkpoints and the versions that are kept for scores contain all profiles.
+        # A checkpoint, or a version that is kept because it was scored, contains all profiles.
         version = sum(profile["image_bytes"] for profile in shown["profiles"])
         # The last checkpoint of a finished run is kept in addition to those that checkpoint-keep= counts.
         checkpoints = version * ((shown.get("checkpoint") or {}).get("keep", _CHECKPOINT_KEEP) + 1)

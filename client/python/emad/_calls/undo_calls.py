@@ -1,7 +1,8 @@
 """Sends the requests that let the daemon undo a job's load_state_dict() calls if the job never trains.
 
-The daemon writes an undo record of the runs that a name has. Once no client holds the record and no trainer is
-registered, it restores those runs. Older daemons answer these requests with ProtocolError.
+Before the first load, the daemon records which runs are stored under the EMA's name (the "undo record"). Once no client
+holds the record and no trainer is registered, it restores those runs. Older daemons answer these requests with
+ProtocolError.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ def begin(client: Connection, name: str) -> str:
 
 
 def release(client: Connection, name: str) -> tuple[str, int]:
-    """Releases the undo record, and waits for the undo if that is now due.
+    """Releases this client's hold on the undo record. If that makes the daemon undo the loads, waits until it has.
 
     Returns the id and step of the name's run. The id is "" if the record still exists.
     """

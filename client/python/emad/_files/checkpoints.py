@@ -65,12 +65,12 @@ _TEACHER = re.compile(
 def read(state: Mapping[str, Any], layout: Layout | None, module: torch.nn.Module | None) -> Loaded | None:
     """Returns the EMA in a state_dict or checkpoint, or None if none is found.
 
-    A given `layout` is the only one tried.
+    If `layout` is given, other layouts are not tried.
     """
     if layout is None:
         loaded = _lightning_read(state, module) or _mmengine_read(state) or _mmcv_read(state)
     else:
-        # Check for mmengine first: a layout would match the raw weights that it stores under 'ema_state_dict'.
+        # Check for mmengine first. It stores the raw weights under 'ema_state_dict', and `layout` would match those.
         loaded = _mmengine_read(state)
     for name, part in [] if loaded is not None else _candidates(state):
         if name:
@@ -87,7 +87,7 @@ def read(state: Mapping[str, Any], layout: Layout | None, module: torch.nn.Modul
     if loaded is not None or layout is not None:
         return loaded
     if isinstance(weights, Mapping) and are_tensors(weights):
-        # This finds the EMA in a stripped-down Lightning checkpoint, such as Stable Diffusion's.
+        # Look for the EMA among the weights, as in Stable Diffusion's stripped-down Lightning checkpoints.
         loaded = among_weights(weights, key=_IN_STATE_DICT)
         if loaded is not None and loaded.step is None:
             loaded.step = _step_of(state)
@@ -193,7 +193,7 @@ def _is_exchanged(state: Mapping[str, Any], beside: Mapping[str, Any]) -> bool:
     """
     other, meta = state["ema_state_dict"], state["meta"] if isinstance(state.get("meta"), Mapping) else {}
     own, metadata = [value for name, value in other.items() if str(name).startswith("module.")], metadata_of(other)
-    # emad's classes save a fingerprint of the EMA, which shows on which side it is.
+    # emad's classes save a fingerprint of the EMA, which shows which of the two state_dicts holds it.
     is_in_place, is_beside = bool(attached(metadata, own)), bool(beside and attached(metadata, beside.values()))
     if is_in_place != is_beside:
         return is_beside
@@ -213,12 +213,12 @@ def _twins(weights: Mapping[Any, Any]) -> dict[str, str]:
 
 
 def _are_most(twins: Mapping[str, str], weights: Mapping[Any, Any]) -> bool:
-    """Returns whether a third or more of the entries have a twin, which rules out a few coincidental names."""
+    """Returns whether at least a third of `weights` have an EMA copy in `twins`. Fewer may be a coincidence."""
     return 3 * len(twins) >= len(weights) > 0
 
 
 def _marked(weights: Mapping[str, torch.Tensor]) -> dict[str, str]:
-    """Maps each weight to the tensor of the same shape whose name adds "ema" to the weight's name, if any."""
+    """Maps each weight's name to that of its EMA copy, which has the same shape and an extra "ema" in its name."""
     pairs = ((name, other) for other in weights for name in unmarked(str(other)))
     return {name: other for name, other in pairs if name in weights and weights[name].shape == weights[other].shape}
 
@@ -264,7 +264,7 @@ def _mmcv_read(state: Mapping[str, Any]) -> Loaded | None:
     if not (isinstance(weights, Mapping) and _twins(weights)):
         return None
     sides = _mmcv_sides(weights)
-    # num_batches_tracked grows only in the raw weights, so the side with the smaller count is the EMA.
+    # num_batches_tracked grows only in the raw weights, so the state_dict with the smaller count is the EMA.
     counts = [sum(int(value) for name, value in side.items() if name.endswith("num_batches_tracked")) for side in sides]
     if counts[0] == counts[1]:
         raise ArgumentError(
@@ -368,7 +368,7 @@ def beside_weights(state: Mapping[str, Any], from_lightning: bool, key: str = ""
         return loaded
     found: dict[str, tuple[str | None, Loaded]] = {}
     for prefix, part in attributes.items() if others else ():
-        # The layout is that of another library's EMA class, or else plain tensors.
+        # Some layout always matches: that of another library's EMA class, or else that of plain tensors.
         layout = next(one for one in LAYOUTS if one.matches(part))
         loaded = layout.read(part, None)
         loaded.kind = "lightning"
@@ -436,7 +436,7 @@ def _together(found: Mapping[str, tuple[str | None, Loaded]], others: Iterable[s
             f"it holds several averages of the same weights: {key}strip= (--strip) takes one of {listed}"
         )
     (first, (own, loaded)), *more = found.items()
-    # It is a single layer if it has a "weight" itself or is a `.ema` child, and the model has other weights too.
+    # The EMA is of one layer if it has its own "weight" or is named `.ema`, and the model has weights outside it.
     is_layer = (first.endswith(".ema.") or "weight" in loaded.tensors) and not all(
         name.startswith(str(own)) for name in others
     )
@@ -448,7 +448,7 @@ def _together(found: Mapping[str, tuple[str | None, Loaded]], others: Iterable[s
 
 
 def counted_layout(tensors: Mapping[str, torch.Tensor]) -> Layout | None:
-    """Returns the layout that matches all of `tensors`, among the layouts that store their update count as a tensor."""
+    """Returns the layout of AveragedModel or ema_pytorch, which save their update count as a tensor, if one matches."""
     return next((one for one in LAYOUTS if one.kind in _COUNTED_IN_TENSORS and one.matches(tensors)), None)
 
 

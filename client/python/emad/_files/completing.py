@@ -33,7 +33,7 @@ def _needs_completing(found: Places) -> bool:
 
 @contextlib.contextmanager
 def completed_file(path: str | os.PathLike[str], found: Places, tied_once: bool) -> Iterator[Any]:
-    """Yields a path to export the EMA to as safetensors, then converts that into a file at `path` for the model.
+    """Yields a path for the daemon's safetensors export, and then saves that at `path` in the model's own format.
 
     Warns with ModelWarning about entries that safetensors cannot store. If `tied_once` is set, a tied tensor is stored
     only under its first name.

@@ -27,7 +27,7 @@ def _husk_class(module: str, name: str) -> type[Husk]:
 
 
 def _member(owner: Any, name: str) -> type[Husk]:
-    """Replaces getattr(), which pickles use to look up methods and nested classes, by returning a Husk class."""
+    """Returns a Husk class. It replaces getattr(), which pickles call to look up methods and nested classes."""
     return _husk_class(getattr(owner, "__module__", "builtins"), name)
 
 
@@ -91,7 +91,7 @@ class Unpickler(pickle.Unpickler):
         module = _compat_pickle.IMPORT_MAPPING.get(module, module)
         plain = _PLAIN.get((module, name)) or self.find_maker(module, name)
         if isinstance(plain, (types.FunctionType, types.BuiltinFunctionType)):
-            # Return a fresh wrapper, because a pickle can set attributes on the object that it gets.
+            # Return a new wrapper, so that a malicious pickle cannot set attributes on the shared function.
             return functools.partial(plain)
         if plain is not None:
             return plain

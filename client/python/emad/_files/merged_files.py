@@ -41,7 +41,7 @@ Progress = Callable[[int, int], object]
 
 
 def _steps_of(checkpoints: Sequence[Checkpoint]) -> list[int] | None:
-    """Returns the checkpoints' steps, from the first counter that all store and that differs between them, or None."""
+    """Returns each checkpoint's step, or None. It uses the first counter that all have and whose values differ."""
     for key in checkpoints[0].steps:
         steps = [_count_of(checkpoint.steps.get(key)) for checkpoint in checkpoints]
         is_informative = len(set(steps)) > 1 or len(steps) == 1
@@ -79,7 +79,7 @@ class Share(NamedTuple):
 
 
 def _plan(paths: Sequence[str], steps: Sequence[int] | None, shape: str) -> tuple[list[Share], bool]:
-    """Returns the order and weights that libemad gives the checkpoints, and whether it sorted them by step."""
+    """Returns the checkpoints in order, each with its weight in the mean, and whether libemad sorted them by step."""
     library, count, plan = _library.load(), len(paths), ctypes.POINTER(CSum)()
     names = (ctypes.c_char_p * count)(*map(os.fsencode, paths))
     numbers = (ctypes.c_uint64 * count)(*steps) if steps else None
@@ -217,7 +217,7 @@ class Merge:
         return places
 
     def _copy_warnings(self) -> list[str]:
-        """Returns warnings about what a copy of the newest file cannot represent, or would lose on resume."""
+        """Returns warnings about tied weights, EMA metadata and master weights that the merged copy gets wrong."""
         ties = ((names[0], other) for names in self._names_by_place().values() for other in names[1:])
         warnings = [
             f"'{first}' and '{other}' share their memory in the newest file but not in all, so both get the mean of "
@@ -290,7 +290,7 @@ class Merge:
 
 
 def _gaps(targets: Sequence[Target], file_size: int) -> Iterator[tuple[int, int]]:
-    """Yields (offset, size) for the ranges of the file that must be copied because no target fully overwrites them."""
+    """Yields (offset, size) for the ranges of the file to copy unchanged, because no merged tensor fills them."""
     dense = (one for one in targets if tensor_means.is_dense(one.block.shape, one.block.strides))
     filled = sorted((one.block.offset, math.prod(one.block.shape) * one.dtype.size) for one in dense)
     at = 0
@@ -300,7 +300,7 @@ def _gaps(targets: Sequence[Target], file_size: int) -> Iterator[tuple[int, int]
 
 
 def _renew_checksums(file: BinaryIO, changed: list[int]) -> None:
-    """Recomputes the CRC of each zip entry that contains one of the sorted offsets (PKWARE's APPNOTE.TXT, 4.3)."""
+    """Recomputes the CRC of each zip entry with an offset in `changed`, a sorted list (PKWARE's APPNOTE.TXT, 4.3)."""
     descriptor = file.fileno()
     with zipfile.ZipFile(file) as archive:
         entries, record = archive.infolist(), archive.start_dir

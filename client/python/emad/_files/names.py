@@ -18,7 +18,7 @@ _MARK = re.compile(r"(?<![^._])ema(?![^._])", re.IGNORECASE)
 
 
 def name_by(tensors: dict[str, torch.Tensor], weights: Mapping[str, Any]) -> dict[str, torch.Tensor]:
-    """Renames EMA tensors that are numbered or lack dots after the matching `weights`, if the match is unambiguous."""
+    """Replaces numbered or dotless keys of `tensors` by the names of the matching `weights`, if that is unambiguous."""
     shapes = shapes_of(weights)
     if are_numbered(tensors):  # For example, score_sde stores its EMA as a list.
         buffers = ("running_mean", "running_var", "num_batches_tracked", "sigmas", "_extra_state")
@@ -79,7 +79,7 @@ def lack_points(tensors: Mapping[str, torch.Tensor]) -> bool:
 
 
 def without_mark(prefix: str) -> str:
-    """Returns the prefix of the weights for an EMA's prefix: "conv1." for "conv1_ema.", "enc." for "enc.ema."."""
+    """Removes "ema" from a key prefix, to get that of the weights: "conv1_ema." and "conv1.ema." give "conv1."."""
     outer, point, name = prefix[:-1].rpartition(".")
     rest = "_".join(word for word in name.split("_") if word.lower() != "ema")
     parts = [part for part in f"{outer}{point}{rest}".split(".") if part and part not in WRAPPER_PARTS]

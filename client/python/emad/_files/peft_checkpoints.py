@@ -45,7 +45,7 @@ def link_raw_adapter(ema: Path) -> None:
     if not has_adapter(checkpoint):
         return
     shutil.rmtree(links, ignore_errors=True)
-    # If the model has other adapter subdirectories, the EMA's does not change which ones the Trainer loads.
+    # With other adapter subdirectories, the Trainer treats "default" the same way with or without the EMA's.
     if list(filter(has_adapter, checkpoint.iterdir())) != [ema]:
         return
     links.mkdir()

@@ -45,7 +45,7 @@ _OTHER_KINDS = {
 
 
 def _storage_of(data: bytes) -> Any:
-    """Loads a storage from a plain pickle. It is in the legacy format, which PyTorch 2.16 refuses with weights_only."""
+    """Loads a storage embedded in a plain pickle. PyTorch 2.16 refuses its legacy format with weights_only=True."""
     # Allow only the legacy format here, because a zip archive might be a scripted module, which runs code.
     if data.startswith(_TORCH_MAGIC) and torch_takes_unpickler():
         return _torch_load(io.BytesIO(data))
@@ -93,7 +93,7 @@ def torch_takes_unpickler() -> bool:
 
 
 def _torch_load(file: Any, **options: Any) -> Any:
-    # The file is misnamed. Pass a file object, or torch.load() would try to read it as safetensors.
+    # torch.load() would read a pickle named *.safetensors as safetensors, so pass it a file object instead.
     if isinstance(file, Path) and file.suffix == ".safetensors":
         with open(file, "rb") as opened:
             return _torch_load(opened)

@@ -24,7 +24,7 @@ from .torch_files import map_safetensors
 # tensors that were split or joined}.
 _CONVERTED = "emad.converted"
 _MODEL_FILES = "model*.safetensors"
-# A file next to the EMA's, for tensors that save_pretrained() omits, such as fixed position embeddings.
+# This file, next to the EMA file, holds tensors that save_pretrained() omits, such as fixed position embeddings.
 _UNSAVED = "emad_unsaved.pt"
 
 

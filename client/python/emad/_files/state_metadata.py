@@ -1,4 +1,4 @@
-"""Stores emad's extra data in a state_dict's `_metadata`, so that its keys stay those of the original class.
+"""Stores emad's extra data in a state_dict's `_metadata`, so that its keys match those of other EMA libraries.
 
 A fingerprint ties the data to the tensors' values, because the tensors may later be overwritten or replaced.
 """
@@ -16,7 +16,7 @@ from .._models.modules import is_unreadable
 from .._tensors import local_part
 
 UNLISTED = "emad.unlisted"
-"""The `_metadata` key, used instead of a module path, for EMA tensors that have no key in the state_dict."""
+"""The key in `_metadata` that holds the EMA tensors which have no key of their own in the state_dict."""
 
 _KEY = "emad"
 _SAMPLES = 4  # The fingerprint samples about this many elements of each tensor.

@@ -66,7 +66,7 @@ _STORAGES = {dtype.storage: dtype for dtype in DTYPES.values() if dtype.storage}
 
 
 class InputFile:
-    """An input file that is reopened for each read, so that thousands can be used. It raises if the file changes."""
+    """A file that is reopened for each read, to save file descriptors. read() raises if the file has changed."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -84,7 +84,7 @@ class InputFile:
             data = os.pread(file.fileno(), count, offset)
             if self._identity_of(os.fstat(file.fileno())) != self._identity or len(data) < count:
                 raise CorruptError(f"'{self.path}' has changed while it was read")
-            # The kernel does not read ahead because the file is closed after each read, so request that every 8 MiB.
+            # Closing the file after each read defeats the kernel's readahead, so request readahead every 8 MiB.
             if offset // _PREFETCH_BYTES != (offset + count) // _PREFETCH_BYTES:
                 os.posix_fadvise(file.fileno(), offset + count, 2 * _PREFETCH_BYTES, os.POSIX_FADV_WILLNEED)
         return data

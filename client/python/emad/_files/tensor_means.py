@@ -119,7 +119,7 @@ def _bits_of(values: Array, dtype: Dtype) -> Array:
 
 
 def _check_nonfinite(name: str, terms: Sequence[Term], box: Box) -> None:
-    """Raises if there is NaN or infinity, unless all checkpoints agree on it, as they do for an attention mask."""
+    """Raises on a NaN or infinity, unless all checkpoints have the same value there, as in an attention mask."""
     newest = _values_of(terms[-1], box)
     for term in terms[:-1]:
         values = _values_of(term, box)
@@ -160,7 +160,7 @@ def merged(name: str, terms: Sequence[Term], box: Box, dtype: Dtype) -> Array:
     if dtype.is_float:
         return _mean(name, terms, box, dtype)
     newest = read(terms[-1], box)
-    # Quantized weights are allowed if all checkpoints agree on them, as with a frozen base model.
+    # Quantized weights are allowed if they are equal in all checkpoints, as with a frozen base model.
     if _is_quantized(name, dtype, box) and not all(numpy.array_equal(read(one, box), newest) for one in terms[:-1]):
         raise ManifestError(f"'{name}' is quantized, so it cannot be averaged: merge first, then quantize")
     return newest

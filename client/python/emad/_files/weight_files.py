@@ -63,7 +63,7 @@ def whole(path: Path) -> list[Path]:
 
 
 def _check_index(path: Path, weight_map: Mapping[str, str], files: list[Path]) -> None:
-    """Checks that the files contain the tensors that their index lists. Pickles are skipped, being slow to read."""
+    """Checks that the files contain the tensors that their index lists. It skips pickles, which are slow to read."""
     for file in files:
         listed = {name for name, part in weight_map.items() if path.parent / part == file}
         absent = sorted(listed - _names_in(file)) if file.suffix == ".safetensors" else []
@@ -80,7 +80,7 @@ def is_called_average(name: str) -> bool:
 
 
 def weights_in(folder: Path) -> list[Path]:
-    """Returns the files of the one model in a directory, preferring its EMA variant and then the plain one."""
+    """Returns the weight files of a directory's model: its EMA variant if there is one, or else the plain weights."""
     models = models_in(folder)
     averages = sorted(
         filter(is_called_average, models), key=lambda name: (len(_stem(name)), ".safetensors" not in name)

@@ -36,7 +36,7 @@ class Part:
     tensors: dict[str, StoredTensor]
     unsupported: dict[str, Unsupported]
     is_state_dict: bool
-    # The number of leading keys that name the innermost enclosing optimizer or replay buffer, or -1 if there is none.
+    # If this part is inside an optimizer or replay buffer, keys[:training_depth] is the path of that. Otherwise -1.
     training_depth: int
 
     @property

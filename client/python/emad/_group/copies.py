@@ -4,11 +4,11 @@ A script may create the EMA on rank 0 alone, so rank 0 never waits for the other
 torch.distributed's key-value store. The other ranks read that note, and then read the EMA from the daemon. If each host
 has its own daemon, the first rank on each host updates a copy of the EMA for the ranks there.
 
-Rank 0 writes another note whenever the values that a read returns change their source: after a load, and once it has
-decided whether to resume the run (see _ema/resume/replicas.py).
+Rank 0 writes another note whenever the other ranks must read the EMA from a different source: after it loads a
+state_dict, and once it has decided whether to resume the run (see _ema/resume/replicas.py).
 
 The store may be older than the job, because torchrun keeps it when it restarts the ranks. A note is therefore valid
-only while the process that wrote it still has the EMA.
+only while the EMA object that wrote it still exists.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ _POLL_SECONDS = 0.5
 _NOTE_POLL_SECONDS = 0.05  # the interval for polling the store
 _BEGIN_SECONDS = 0.02  # the interval for polling a newly registered EMA that has no version yet
 
-_counts: dict[str, int] = {}  # counts the EMAs and notes that this process has seen, by key
+_counts: dict[str, int] = {}  # numbers this process's EMAs and notes, to give all ranks the same store keys
 
 
 class Note(NamedTuple):
@@ -58,7 +58,7 @@ class Note(NamedTuple):
     """The EMA's update count when the note was written."""
     schedule: str
     phase: str
-    """The name of the writer's current Phase, such as "OPEN"."""
+    """The name of the writer's current Phase (see _ema/record.py), such as "OPEN"."""
     ids: Sequence[Sequence[str]]
     """The run's ids and origins."""
     is_registered: bool
@@ -66,7 +66,7 @@ class Note(NamedTuple):
     is_rollback: bool
     """Whether the run was rolled back. The other ranks must not wait for the discarded steps."""
     stored_step: int = 0
-    """The step of the run that was stored under the name when the EMA was created."""
+    """The step of the run that the daemon already had under this name when the EMA was created."""
     loads: int = 0
     """How many state_dicts the writer has loaded."""
     starts_new: bool | None = None
@@ -74,13 +74,13 @@ class Note(NamedTuple):
     held: Mapping[str, Any] | None = None
     """The shared-memory address of a loaded EMA that the writer keeps in its own memory, if any."""
     may_be_undone: bool = False
-    """Whether the daemon will undo the load if the writer exits now."""
+    """Whether the daemon will undo the writer's load_state_dict() if the writer exits now."""
     start: Sequence[str] = ()
-    """The address of the shared copy of the constructor's weights."""
+    """The shared-memory address of the weights that the model had when the EMA was created."""
     calls: int = 0
     """How often the writer's script has called update() so far."""
     has_failed: bool = False
-    """Whether a change to the run that the writer's next update requires has failed."""
+    """Whether the writer failed to make a change to the run that must precede its next update."""
     every: int | None = None
     """The value of every=, or None while "auto" has not chosen an interval yet."""
 
@@ -89,15 +89,15 @@ class Writer(NamedTuple):
     """Identifies the process that wrote a note."""
 
     instance: int
-    """The instance id of the writer's daemon."""
+    """The id of the daemon process that the writer is connected to."""
     host: str
     process: int
     """The writer's process id as its daemon sees it, or -1 if that is unknown."""
     token: Sequence[str]
-    """The address of shared memory that exists as long as the writer's EMA object, even if that is not registered."""
+    """The address of shared memory that is freed with the writer's EMA object, and so shows whether that is alive."""
 
     def is_there(self, client: Client, model: str) -> bool:
-        """Returns whether the writer still has the EMA. A writer that uses another daemon is assumed to have it."""
+        """Returns whether the writer's EMA object still exists. Returns True if the writer uses another daemon."""
         if client.ping().instance != self.instance:
             return True
         with contextlib.suppress(OSError):
@@ -196,8 +196,8 @@ class Copies:
         # This is the distance in ranks to the previous replica. The ranks in between hold other shards.
         self._distance = abs(torch.distributed.get_rank() - before)
         self._read_key = self._key  # the key prefix of the notes that this rank reads
-        self._store = rendezvous.store()  # a job may destroy its process group before it closes the EMA
-        self._start: Sequence[str] = ()  # the address of the shared copy of the constructor's weights
+        self._store = rendezvous.store()  # kept, as a job may destroy its process group before it closes the EMA
+        self._start: Sequence[str] = ()  # the shared-memory address of the model's initial weights
         self._last: tuple[Note, Writer] | None = None  # the note that was read last
         self._writer: Writer | None = None  # identifies this process in the notes that it writes
         self._token: object = None  # keeps Writer.token alive
@@ -255,7 +255,7 @@ class Copies:
                     return
                 yield note
                 number += 1
-        except TimeoutError:  # the caller's next request would wait for the daemon again
+        except TimeoutError:  # report it now, or the caller's next request would time out too
             raise
         except (RuntimeError, Error):
             return
@@ -323,7 +323,7 @@ class Copies:
             "the average", lambda: "the first process of DistributedDataParallel, which has to make it, too"
         ):
             note, writer = _await_note(client, store, f"{key}/{_counts.get(key, 0) + 1}", seconds, self._is_same_writer)
-        count_of(key)  # count it only now, so that a retry after a timeout waits for the same note
+        count_of(key)  # count the note only once it is read, so that a retry after a timeout waits for the same one
         self._last = note, writer
         return note, writer
 
@@ -342,7 +342,7 @@ def _await_note(
                     "the first process of DistributedDataParallel, which averages for all, has ended before it made this average: its log "
                     "says why"
                 ) from error
-            # Rank 0 may be waiting for this daemon, or for that of its own host, to allocate or load a large model.
+            # Keep waiting while a daemon makes progress, because rank 0 may need it to allocate or load a large model.
             before, work = work, _work_of(client)
             has_progress = patience.renew() or (work is not None and work != before)
             if has_progress:
@@ -387,7 +387,7 @@ def count_of(key: str) -> int:
 def await_step(
     client: Client, model: str, step: int, timeout: float | None, is_rolled_back: Callable[[], bool]
 ) -> None:
-    """Waits until a step that another process pushes is averaged, has been refused, or has been rolled back."""
+    """Waits until the daemon has averaged, refused or rolled back the weights that another rank sends for `step`."""
     deadline = deadline_of(client, timeout)
     while True:
         try:

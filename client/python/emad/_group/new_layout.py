@@ -144,7 +144,7 @@ def _take_over(
     resume: str,
     latest: int | None,
 ) -> None:
-    """Finds the newest complete EMA, and reshards it if some daemon lacks a slice that its ranks hold.
+    """Finds the newest complete EMA, and reshards it unless each daemon has the slices that its node's ranks hold.
 
     `clients` and `own` cover the daemons that this rank reads. Their keys are the first ranks of the nodes.
     """
@@ -202,7 +202,7 @@ def _check_common_step(plan: Plan, clients: Mapping[int, Client], model: str, wh
     own = {number: whole[number].step for number in clients if number in whole}
     steps = {average.step for average in whole.values()}
     failure: Exception | None = None
-    while len(steps) > 1:  # each daemon finds its newest stored step up to the earliest of these
+    while len(steps) > 1:  # each daemon finds its newest stored step that is at most min(steps)
         common = min(steps)
         try:
             for number, step in own.items():
@@ -220,13 +220,12 @@ def _before_change(client: Client, model: str, average: Average | None) -> Avera
     """Undoes an interrupted resharding at one daemon, and returns the EMA that the daemon has afterwards."""
     if average is None:
         return None
-    # the daemon has no version from before a resharding
     try:
         if client.rollback(model, average.step, before_change=True, dry_run=True).step != average.step:
             return average  # training has continued since the resharding
         client.rollback(model, average.step, before_change=True)
         return _average_of(client, model)
-    except NoVersionError:
+    except NoVersionError:  # the daemon has no version from before a resharding
         return average
 
 
@@ -364,7 +363,7 @@ def _shared(part: NodeBox, values: torch.Tensor, wanted: NodeBox) -> list[tuple[
 
 
 class _Rank(Trainer):
-    """A Trainer that pushes only finished EMA values, and no initial weights."""
+    """A Trainer that sends already averaged values to the daemon, and no initial weights."""
 
     def join_ballot(self, ballot: int) -> None:
         self._join_ballot(ballot)
@@ -381,7 +380,7 @@ class _Rank(Trainer):
             return self._push(handle, step, _abi.EMAD_PUSH_WAIT if wait else 0, None)
 
     def close(self) -> None:
-        self._disk_check.is_wanted = False  # skip the check, because the job's own trainer registers next
+        self._disk_check.is_wanted = False  # the job's own trainer registers next and checks the disk
         super().close()
 
     def _start(self, *_arguments: Any) -> None:
@@ -429,7 +428,7 @@ class _Carrier:
             "attributes": attributes,
             "resume": "adapt" if is_source else "never",
             "start_step": source.step,
-            "guards": "nonfinite=apply",  # the values are kept as they are
+            "guards": "nonfinite=apply",  # accept NaN and infinity, to move the EMA unchanged
             "world": 2,
             "buffers": [name for name in held if plan.tensors[name][2]],
         }
@@ -452,7 +451,7 @@ class _Carrier:
 
     @property
     def round_count(self) -> int:
-        """The number of rounds needed to send all profiles. A daemon has only a few staging buffers for them."""
+        """The number of rounds needed to send all profiles. Each round sends one profile per staging buffer."""
         return len(self._rounds)
 
     def push(self, number: int) -> None:
@@ -466,7 +465,7 @@ class _Carrier:
             )
 
     def follow(self, number: int) -> None:
-        """Commits the profiles of one round, by completing their step as the second rank."""
+        """Commits the profiles of one round: the second rank pushes no values, which completes their step."""
         for name in self._rounds[number]:
             self._push(1, name, self._absent)
 

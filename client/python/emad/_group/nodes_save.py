@@ -169,7 +169,7 @@ def save_parts(
 
 
 def _file_order(tensor: _Tensor) -> tuple[int, str]:
-    """Sorts the tensors with the largest element size first, so that all tensors are aligned."""
+    """Returns a sort key that puts the widest dtypes first, so that all tensors in the file are aligned."""
     return -DTYPES[tensor.dtype][1], tensor.name
 
 
@@ -186,7 +186,7 @@ def _image_of(view: View) -> _Image:
 
 
 def _with_ties(metadata: dict[str, str], tied: Mapping[str, str], names: Collection[str]) -> dict[str, str]:
-    """Rewrites the tied-weights metadata to name full tensors. A daemon's metadata names its shards instead."""
+    """Returns `metadata` with tied weights listed by their full tensors' names, instead of their shards' names."""
     attributes = {key: value for key, value in json.loads(metadata["emad.attributes"]).items() if key != TIED}
     attributes.update({TIED: as_attribute(tied, set(names) - tied.keys())} if tied else {})
     return {**metadata, "emad.attributes": json.dumps(attributes, separators=(",", ":"), ensure_ascii=False)}

@@ -43,7 +43,7 @@ class ReplicaCheck:
         if self._next:
             self._rank, self._world = torch.distributed.get_rank(), torch.distributed.get_world_size()
             self._key += f"/{self._world}"
-            # torchrun keeps the store when it restarts the ranks, and the digests of an earlier start must not count.
+            # torchrun keeps the store when it restarts the ranks, so number the launches to ignore older digests.
             self._start = rendezvous.ask(
                 lambda store: store.add(f"{self._key}/starts/{self._rank}", 1), _ANSWER_SECONDS
             )
@@ -68,7 +68,7 @@ class ReplicaCheck:
                 self._count_finished(1)
 
     def warn_if_different(self, name: str) -> None:
-        """Warns if slower ranks have found a difference. Call it once the daemon has the latest update."""
+        """Warns if a slower rank has found that the parameters differ. Call it once the daemon has the last update."""
         if self._is_result_pending:
             self._is_result_pending = False
             self._compare(name, {})

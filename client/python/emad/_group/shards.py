@@ -48,7 +48,7 @@ _SAMPLE_COUNT = 8
 
 
 class _Told(NamedTuple):
-    """The description of a rank's tensors and daemon that it sends to the other ranks."""
+    """Describes one rank's tensors and daemon. Each rank sends this to all the others."""
 
     name: str
     """The EMA name that this rank proposes. All ranks use that of rank 0."""
@@ -61,7 +61,7 @@ class _Told(NamedTuple):
     mark: str
     host: str
     has_ranges: bool
-    """Whether the rank has flat parameters. Its own slice of a tensor may then not show how the rest is sharded."""
+    """Whether the rank uses flat parameters (FSDP1, ZeRO-3), whose slices do not show what other ranks hold."""
     alike: list[list[str]]
     """The groups of names that refer to the same tensor (tied weights)."""
     known: set[str]
@@ -92,7 +92,7 @@ def _gather_rank_infos(
         error = caught
     tensors = _describe_tensors(held)
     has_ranges = any(one.is_flat for one in held.values())
-    alike = names_alike(places.places) if placement is None else []  # a placement gives tied weights one key
+    alike = names_alike(places.places) if placement is None else []  # Megatron's tied weights already share a key
     mine = _Told(
         name, "" if error is None else str(error), tensors, instance, secrets.token_hex(8), socket.gethostname(), has_ranges,
         alike, {name for names in alike for name in names if name in known}, dict.fromkeys(split.names, split.shard) if split else {},
@@ -131,14 +131,14 @@ class Plan:
         self.node_count = len(nodes)
         self.attributes: dict[str, dict[str, Any]] = {MARK: _mark_of(every, nodes, instance)}
         self.is_marked = len(nodes) > 1
-        """Whether the daemon gets the MARK attribute. A single daemon needs it only to resume a multi-node run."""
+        """Whether to mark the EMA as one shard of several. A single node does so only to resume a multi-node run."""
         hosts = [next(info.host for info in every if info.daemon == node) for node in nodes]
         self._node_by_rank = [nodes.index(info.daemon) for info in every]
         self._nodes = [f"node {node} ({host})" for node, host in enumerate(hosts)]
         self.ballot = int(every[0].mark, 16)
         self._steps = torch.zeros(STEPS_SHAPE, dtype=torch.float64, device="cpu")
         self.further: dict[str, Held] = {}
-        """The tensors that are averaged in addition to the module's: the STEPS probe, if there are several nodes."""
+        """Extra tensors to average. With several nodes this is STEPS, which reveals the steps that each averaged."""
         if len(nodes) > 1:
             one = Held(STEPS, STEPS_SHAPE, torch.float64, False, [whole_box(STEPS_SHAPE)], lambda: self._steps)
             self.further[STEPS] = one
@@ -189,7 +189,7 @@ class Plan:
             )
 
     def reset(self) -> None:
-        """Drops the duplicates of tied weights for a new run. The previous run may store them under several names."""
+        """Makes a new run store each tied weight once, even if the previous run stored it under several names."""
         self.tied.update(self._twice)
         for key in [key for key, box in self.boxes.items() if box.tensor in self._twice]:
             del self.boxes[key], self.tensors[key]
@@ -223,7 +223,7 @@ class Plan:
         return [value for _, value in every]
 
     def share(self, own: Parts, is_wanted: Callable[[NodeBox], bool]) -> list[tuple[NodeBox, torch.Tensor]]:
-        """Offers this rank's shards to all ranks, and returns the wanted ones. All ranks must call it."""
+        """All-gathers the ranks' `own` shards, and returns those that `is_wanted` accepts. All ranks must call it."""
         with self._meeting.collective():
             return transfer.share(own, self._group, is_wanted)
 
@@ -317,7 +317,7 @@ class _Member(NamedTuple):
 
 
 class ShardPlaces:
-    """Offers the interface of Places (references to a module's tensors) for the slices that this rank pushes."""
+    """Holds references to the tensor slices that this rank sends to the daemon, with the same interface as Places."""
 
     def __init__(self, plan: Plan, whole: Places):
         self.module = whole.module
@@ -405,7 +405,7 @@ class ShardPlaces:
         for name, held in self.held.items():
             if name in state and len(held.shape) > 1:
                 given, own = (one.detach().flatten()[:_SAMPLE_COUNT].tolist() for one in (state[name], held.own()))
-                if given != own and len(set(given)) > 1:  # constant values may just be the initialization
+                if given != own and len(set(given)) > 1:  # constant initial values are equal on all ranks
                     mine[name] = [(part.key, part.box.offset) for part in held.placed], given
         for other in self._plan.all_gather("samples of the shards", mine):
             names = [name for name in mine if name in other and mine[name][0] != other[name][0]]
@@ -480,7 +480,7 @@ def _describe_tensors(
 
 
 def _mark_of(every: list[_Told], daemons: list[int], own: int) -> dict[str, Any]:
-    """Returns the MARK attribute, by which readers match this node's shard with those of the other nodes."""
+    """Returns the `emad.nodes` attribute, by which readers match this node's shard with those of the other nodes."""
     held: dict[int, set[tuple[str, Any]]] = {daemon: set() for daemon in daemons}
     for info in every:
         held[info.daemon].update((name, box) for name, (*_, boxes) in info.tensors.items() for box in boxes)
@@ -522,7 +522,7 @@ def _check_split(every: list[_Told]) -> None:
 
 
 def _replicated(every: list[_Told], rank: int) -> dict[str, list[str]]:
-    """Returns the parameters of which other ranks hold the same slices, grouped by a hex bitmask of those ranks."""
+    """Returns the parameters whose slices on `rank` other ranks hold too, keyed by a hex bitmask of all holders."""
     found: dict[tuple[int, ...], list[str]] = {}
     for name, own in sorted(every[rank].tensors.items()):
         if own[3] and not own[2]:
@@ -533,7 +533,7 @@ def _replicated(every: list[_Told], rank: int) -> dict[str, list[str]]:
 
 
 def _tied_in(every: list[_Told], known: Collection[str]) -> dict[str, str]:
-    """Maps each alias of a tied weight that no daemon needs to store to the name that is stored.
+    """Maps each alias of a tied weight to the name that the daemons store. Names in `known` never become aliases.
 
     An alias counts only if the two names are tied on every rank that holds the alias.
     """
@@ -568,7 +568,7 @@ def _owned(
 ) -> dict[str, list[tuple[Any, Any]]]:
     """Returns the (offset, extent) of the slices that this rank pushes, by the daemon's tensor names.
 
-    A parameter slice that several ranks hold goes to the least loaded one. A buffer goes to the first one.
+    If several ranks hold a slice, the one with the fewest elements to push gets it. For buffers, the first rank does.
     """
     load = [0] * len(node)
     own: dict[str, list[tuple[Any, Any]]] = {}

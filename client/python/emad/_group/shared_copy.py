@@ -68,7 +68,7 @@ def attach(address: Sequence[str]) -> Tensors:
 
 
 def of_all(shards: Mapping[str, torch.Tensor], gather: Callable[[str, Any], list[Any]]) -> Tensors:
-    """Copies this rank's shards into shared memory, and returns them with those of all ranks that it can access.
+    """Copies this rank's shards into shared memory, and returns them together with those of the host's other ranks.
 
     This is a collective: all ranks must call it.
     """

@@ -33,7 +33,7 @@ class Split(NamedTuple):
 
     names: list[str]
     replicas: Any
-    """The process group of the ranks with the same shard, if a wrapper knows it."""
+    """The process group of the ranks with the same shard, or None if the model's wrappers do not provide it."""
     shard: int
     """The id of the shard, which is the lowest global rank known to hold it."""
 
@@ -71,7 +71,7 @@ def split_of(model: torch.nn.Module | None, places: Iterable[Place] = ()) -> Spl
 
 
 def has_one_name(name: str) -> bool:
-    """Returns whether all ranks create an EMA of this name. All callers agree, even if some ranks create none."""
+    """Returns whether all ranks create an EMA of this name. Every rank that calls this gets the same result."""
     store, rank, world = rendezvous.store(), torch.distributed.get_rank(), torch.distributed.get_world_size()
     if store is None or world == 1:
         return world == 1
@@ -91,7 +91,7 @@ def has_one_name(name: str) -> bool:
 
 
 def refuse_early(parameters: Sequence[torch.Tensor], names: Sequence[str] | None, name: str | None) -> None:
-    """Raises if different shards use one name, as claim() does, for an EMA that registers later.
+    """Raises if ranks with different shards give their EMAs the same name. It is for EMAs that register lazily.
 
     Without Megatron, only expert parameters are checked. A tensor-parallel attribute is not enough at this point,
     because a DDP wrapper that is created later may show that the parameter is replicated.
@@ -135,7 +135,7 @@ def refusal(parameter: str, cause: str) -> ArgumentError:
 
 
 def claim(split: Split, name: str | None) -> Any:
-    """Returns the group that shares this rank's EMA, or None. Raises on all ranks if different shards have one name."""
+    """Returns the group that shares this rank's EMA, or None. Raises on all ranks if different shards share `name`."""
     store, rank = rendezvous.store(), torch.distributed.get_rank()
     if name is None or store is None:
         return split.replicas
@@ -148,7 +148,7 @@ def claim(split: Split, name: str | None) -> Any:
     with warn_if_slow(
         "the EMA of a split model", lambda: f"the names of the other ranks' EMAs, up to {_WAIT_SECONDS:g} s"
     ):
-        # torchrun keeps the store when it restarts the ranks, so each start adds to the count.
+        # torchrun keeps the store when it restarts the ranks, so the counter includes earlier launches.
         while store.add(call, 0) % torch.distributed.get_world_size() and time.monotonic() < deadline:
             time.sleep(_POLL_SECONDS)
     if store.add(f"{call}/refused", 0):

@@ -1,4 +1,4 @@
-"""Finds the daemons whose shards together form a complete EMA when a job starts."""
+"""Finds, when a job starts, the daemons whose shards together form a complete EMA."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class Average(NamedTuple):
 
 
 class Node(NamedTuple):
-    """The description of a node that its first rank sends to the other ranks."""
+    """Describes the EMA shard that a node has and the one that it needs. Its first rank sends this to all ranks."""
 
     average: Average | None
     held: dict[str, Shape]
@@ -46,7 +46,7 @@ class Node(NamedTuple):
 
 
 def missing_at(nodes: Mapping[int, Node], whole: Mapping[int, Average] | None) -> list[tuple[int, str]]:
-    """Returns (node, name) for each slice that a daemon needs but lacks, if any daemon stores values of that tensor.
+    """Returns (node, name) for each slice that a daemon needs but lacks. Tensors that no daemon has are skipped.
 
     If `whole` is given, only the daemons in it count as having valid slices.
     """
@@ -76,7 +76,7 @@ def _held_tensors(nodes: Mapping[int, Node]) -> set[str]:
 
 
 def _groups(nodes: Mapping[int, Node]) -> list[dict[int, Average]]:
-    """Groups the daemons by the EMA of which they store shards. Daemons with an unfinished resharding are left out."""
+    """Groups the daemons that store shards of the same EMA. Daemons with an unfinished resharding are left out."""
     groups: dict[Any, dict[int, Average]] = {}
     for number, node in nodes.items():
         if node.average is not None and UNFINISHED not in node.average.metadata:
@@ -106,7 +106,7 @@ def _standing(group: Mapping[int, Average]) -> tuple[int, int]:
 
 
 def sources_of(plan: Plan, nodes: Mapping[int, Node], model: str) -> dict[int, Average]:
-    """Returns the daemons that together store the newest complete EMA, or raises LostError with the missing shard."""
+    """Returns the daemons that together store the newest complete EMA, or raises LostError if a shard is missing."""
     whole = newest_whole(nodes)
     group = whole or max(_groups(nodes), key=_standing, default={})
     gap = _gap_of(group)

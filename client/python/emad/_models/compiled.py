@@ -26,7 +26,7 @@ is_exporting: Callable[[], bool] = getattr(
 
 if hasattr(_compiler, "is_exporting") and torch.__version__ < (2, 13):
     # These versions treat is_exporting() as True under torch.compile too, so a compiled EMA module would never be
-    # refreshed.
+    # refreshed. Evaluate the real function while tracing instead.
     is_exporting = _compiler.assume_constant_result(lambda: _compiler.is_exporting())
 
 _REASON = "it asks emad's daemon. To have an averaged module as one graph, compile a copy of it: copy.deepcopy(ema.ema)"

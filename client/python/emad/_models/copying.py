@@ -1,4 +1,4 @@
-"""Copies a model, also one that copy.deepcopy() refuses."""
+"""Copies a model, even if copy.deepcopy() fails on it."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ class _Parts:
                 parts.append((made, *_state_of(module)))
         for tensor in self._tensors:
             self._value(tensor)
-        # Restore children first, because a module's __setstate__ may access them.
+        # Set the attributes of submodules first, because a module's __setstate__ may access them.
         for made, state, complete in reversed(parts):
             complete(made, {name: self._value(value) for name, value in state.items()})
 
@@ -130,7 +130,7 @@ class _Parts:
             made = copy.copy(value)
         except Exception:  # noqa: BLE001
             return value
-        self._memo[id(value)] = made  # The object may refer to itself.
+        self._memo[id(value)] = made  # Record the copy now, in case the object refers to itself.
         for name, one in getattr(value, "__dict__", {}).items():
             if self._is_held_by(one):
                 made.__dict__[name] = self._value(one)

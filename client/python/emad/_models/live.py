@@ -60,8 +60,7 @@ class _BeforeForward:
     """A forward pre-hook that refreshes the EMA module."""
 
     def __init__(self, wake: Wake) -> None:
-        # This wrapper is needed because torch.compile cannot read attributes of a functools.partial, which `wake` may
-        # be.
+        # `wake` may be a functools.partial, whose attributes torch.compile cannot read, so wrap it in a function.
         def ask() -> None:
             wake(True)
 
@@ -77,7 +76,7 @@ class _BeforeForward:
 class _BeforeLoad:
     """A load_state_dict pre-hook that lets the EMA module load the keys of a wrapped model, such as DDP's.
 
-    The classes that emad replaces copy the model with its wrappers, so their EMA modules accept such keys.
+    Other libraries' EMA classes copy the model together with its wrappers, so scripts expect such keys to load.
     """
 
     def __init__(self, module: torch.nn.Module) -> None:
@@ -102,7 +101,7 @@ class _Hooks(OrderedDict):  # type: ignore[type-arg]
             [(key, hook) for key, hook in self.items() if not isinstance(hook, (_BeforeForward, _BeforeLoad))],
         )
 
-    # In PyTorch 1.13 the forward pass itself calls values(), so no hook may be hidden there.
+    # Do not override values() in PyTorch 1.13, where the forward pass calls it and must see every hook.
     if hasattr(torch, "compile"):
 
         def values(self) -> Any:
@@ -135,7 +134,7 @@ class Tensors(list):  # type: ignore[type-arg]
 
 
 def enliven(module: torch.nn.Module, wake: Wake) -> None:
-    """Makes a module call `wake` before its tensors are read."""
+    """Patches a module so that `wake` is called before its tensors are read."""
     if isinstance(module, torch.jit.ScriptModule):
         return  # A scripted module keeps its tensors in C++, so it has no dicts to replace.
     for inner in layers_in(module):

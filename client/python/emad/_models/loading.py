@@ -1,4 +1,4 @@
-"""Converts a state_dict to a model's current tensors by running the model's own load_state_dict() on a copy.
+"""Maps a state_dict to a model's current tensor names and shapes, by loading it into a copy of the model.
 
 A model's loading code may accept old names of layers that were since renamed or parametrized, and may tolerate missing
 keys. `_metadata` must be preserved, because PyTorch treats a state_dict without it as one from old module versions.
@@ -57,7 +57,7 @@ def foreign_state(owner: str, expected: str, keys: Iterable[str]) -> StateError:
 
 
 def problems_of(errors: list[str], keys: Any, is_strict: bool) -> list[str]:
-    """Returns the reasons why load_state_dict() will raise, given the errors and incompatible keys that hooks get."""
+    """Returns the reasons why load_state_dict() will raise, given the `errors` and `keys` seen by load hooks."""
     missing = [f"it lacks '{key}'" for key in keys.missing_keys]
     unexpected = [f"the model lacks '{key}'" for key in keys.unexpected_keys]
     return errors + missing + unexpected if is_strict else errors
@@ -83,7 +83,7 @@ def named_as_here(state: Mapping[str, Any], here: Mapping[str, Any]) -> dict[str
     found = OrderedDict((name if name in here else own.get(names[name], name), value) for name, value in state.items())
     versions = getattr(state, "_metadata", None)
     if versions is not None:
-        # A wrapper and its module get the same key. The module comes later, so its version wins.
+        # A wrapper and the module inside it have the same unwrapped name. The module comes later, so its version wins.
         versions = {_unwrapped(name): version for name, version in versions.items()}
         names_here = (name for name in getattr(here, "_metadata", {}) if _unwrapped(name) in versions)
         found._metadata = {name: versions[_unwrapped(name)] for name in names_here}  # type: ignore[attr-defined]
@@ -115,13 +115,13 @@ def tensors_in(state: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def is_by_path(state: Mapping[str, Any], module: torch.nn.Module) -> bool:
-    """Returns whether every tensor of `state` matches one of the module by name and shape, so needs no conversion."""
+    """Returns whether the module has a tensor of the same path and shape for every tensor of `state`."""
     shapes = {canonical_name(place.name): place.raw().shape for place in Places(module).all}
     return all(shapes.get(name, "absent") == getattr(value, "shape", None) for name, value in tensors_in(state).items())
 
 
 def trained_names(module: torch.nn.Module, names: Iterable[str]) -> list[str]:
-    """Filters canonical names down to those of floating-point tensors that are not frozen parameters."""
+    """Returns `names` without the module's frozen parameters and non-floating-point tensors."""
     found = Places(module).places
     # If nothing requires grad, this is a copy for evaluation, and no parameter counts as frozen.
     is_training = any(place.raw().requires_grad for place in found)
@@ -155,7 +155,8 @@ def loaded_by(
     """
     here = copied.state_dict()
     given = named_as_here(state, here)
-    # The state already uses the plain tensor names, because an FSDP rank saved it or it was exported.
+    # The model renames or converts tensors on saving, but `state` is keyed by tensor path, as in an export or an FSDP
+    # rank's state. It needs no conversion.
     if is_by_path(state, copied) and not is_by_path(here, copied):
         return tensors_in(state)
     as_given = _saved_unchanged(here, copied, given)
@@ -194,7 +195,7 @@ def loaded_by(
 def _saved_unchanged(
     saved: Mapping[str, Any], module: torch.nn.Module, given: Mapping[str, Any]
 ) -> dict[str, tuple[str, Any]]:
-    """Finds the keys of `given` under which the module saves one of its tensors unconverted.
+    """Finds the keys of `given` whose value in `saved`, the module's state_dict, is one of the module's own tensors.
 
     Returns a dict that maps each such key to the tensor's canonical name and the given value.
     """
@@ -214,7 +215,7 @@ def _takes_strict(load: Any) -> bool:
 
 
 def _unwritten(loaded: Mapping[str, Any], needed: Collection[str], given: Mapping[str, Any]) -> list[str]:
-    """Returns the `needed` tensors that still hold the NaN fill. NaN that came from the state is left to the caller."""
+    """Returns the `needed` names whose tensors still hold the NaN from loaded_by(), rather than NaN from `given`."""
     spoiled = [name for name in loaded if name in needed and _has_nan(loaded[name])]
     if spoiled and any(map(_has_nan, given.values())):
         return [name for name in spoiled if name not in given and local_part(loaded[name]).isnan().all()]

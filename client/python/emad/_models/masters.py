@@ -37,7 +37,7 @@ class Masters:
             self._tensors[canonical_name(names[name])] = tensor
 
     def replace(self, places: Places) -> None:
-        """Redirects the entries of `places` from the model's tensors to the matching master weights."""
+        """Makes `places`, the references to the model's tensors, refer to the matching master weights instead."""
         self._names = {place.state_name: place.name for place in places.places}
         self.refresh()
         unknown = dict(self._tensors)

@@ -29,7 +29,7 @@ class Mirror:
         self.key: tuple[int, int] = (0, 0)
         """The version and step of the EMA that the module holds."""
         self.updates = -1
-        """The update count at the last refresh of the module, or -1 if it must be filled again."""
+        """The EMA's update count when it was last copied into the module, or -1 if the module is stale."""
         self.is_read = False
         """Whether the user has accessed the module since emad last checked it for writes."""
         self.is_at_work = False
@@ -75,7 +75,7 @@ class Mirror:
         return self.module
 
     def forget(self) -> None:
-        """Marks the module as stale, so that it is filled again."""
+        """Marks the module as stale, so that the EMA is copied into it again."""
         self.key, self.updates = (0, 0), -1
 
     def places(self) -> list[Place]:
@@ -86,7 +86,7 @@ class Mirror:
         return self._places.places
 
     def leave_out(self, names: Collection[str]) -> None:
-        """Excludes tensors that track the model, so writes to them are not EMA edits. Call remember() afterwards."""
+        """Makes written() ignore the named tensors, which hold the model's values. Call remember() afterwards."""
         if names != self._left_out:
             self._left_out, self._places = names, None
 
@@ -117,7 +117,7 @@ class Mirror:
         return [name for name in self._dtypes if not self._left_out or canonical_name(name) not in self._left_out]
 
     def ties_others(self, places: list[Place]) -> bool:
-        """Returns whether the module ties two tensors that are no longer tied in `places`, the live model."""
+        """Returns whether the EMA module ties two weights that are no longer tied in the trained model's `places`."""
         own = {place.name: place.found() for place in places}
         tied: dict[int, int] = {}
         pairs = ((id(place.raw()), id(own[place.name])) for place in self.places() if own.get(place.name) is not None)
@@ -159,7 +159,7 @@ class Mirror:
         return [tensor.dtype for tensor in tensors] == [self._dtypes[name] for name in self._names()]
 
     def written(self) -> list[Place]:
-        """Returns the places of the tensors that the user has modified since remember()."""
+        """Returns references to the EMA module's tensors that the user has modified since remember()."""
         can_skip_check = self.module is None or self.is_filling or self._is_untouched() or self.is_other()
         if can_skip_check:
             return []
@@ -180,7 +180,7 @@ class Mirror:
     def _is_untouched(self) -> bool:
         """Returns True if the module is certainly unchanged since remember().
 
-        This runs in every update that follows a read, so it avoids Python loops.
+        This runs in every EMA update after the user has accessed the module, so it avoids Python loops.
         """
         if self._quick is None or not self._quick[0].are_current():
             return False

@@ -1,8 +1,8 @@
 """Handles layers that derive state from their weights in eval(), such as a merged LoRA update or a cached bias.
 
 The EMA averages the weights as they are in training mode. So emad switches such layers to training mode before it
-writes to them, and their own eval() then derives the rest again. Layers are left alone if they inherit train() and
-eval() from PyTorch, or only set flags in them.
+writes to them, and their own eval() then recomputes the derived state. Layers are left alone if they inherit train()
+and eval() from PyTorch, or only set flags in them.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _FLAGS = ("training", "requires_grad", "requires_grad_")
 _WRITING = frozenset(("data", "detach", "no_grad", "inference_mode", "load_state_dict", "weight"))
 _STORING = frozenset(("setattr", "delattr", "clear", "cache_clear", "pop", "register_buffer"))
 _ADAPTER_LAYERS_MAX = 4  # An adapter has at most this many layers with parameters: a base, two factors and a scale.
-_ROUNDINGS_MAX = 4  # Merging and unmerging an adapter changes a weight by at most this many rounding errors.
+_ROUNDINGS_MAX = 4  # Merging and unmerging an adapter changes weights by at most this * eps * the largest weight.
 
 Target = Any
 """Either a module or an iterable of parameters."""
@@ -57,7 +57,7 @@ class Modes:
 
     @contextlib.contextmanager
     def training(self) -> Iterator[None]:
-        """Keeps the layers in training mode inside the with block. It may be entered again after Ctrl-C."""
+        """Keeps the layers in training mode inside the with block. It is safe to retry after Ctrl-C."""
         try:
             self._enter()
             yield
@@ -66,18 +66,18 @@ class Modes:
 
     @uncompiled
     def tensors(self) -> list[torch.Tensor]:
-        """Returns the tensors that a mode switch is likely to modify."""
+        """Returns the tensors that the layers' train() or eval() is likely to modify."""
         return [tensor for _, layer, _ in self._layers for tensor in _merging_tensors(layer)]
 
     @uncompiled
     def remember(self) -> None:
-        """Saves copies of the weights of layers in eval mode, for unround()."""
+        """Backs up the weights of the layers that are in eval mode, so that unround() can restore them."""
         layers = (layer for _, layer, _ in self._layers if not layer.training)
         self._merged = [(layer, one, to_cpu(one, copy=True)) for layer in layers for one in _merging_tensors(layer)]
 
     @uncompiled
     def unround(self) -> None:
-        """Restores the exact values saved by remember(), where unmerging and merging again only rounded them."""
+        """Restores the weights saved by remember() if they differ only by rounding from an adapter's re-merge."""
         for layer, tensor, before in self._merged:
             if not layer.training and is_rounded(to_cpu(tensor), before):
                 with torch.inference_mode():
@@ -117,7 +117,7 @@ class Modes:
 
 
 class TrainedModes:
-    """Tracks which layers stay in eval mode during training, as frozen layers may. Their EMA is of eval-mode values."""
+    """Tracks the layers, such as frozen ones, that stay in eval mode. Their EMA averages eval-mode weights."""
 
     def __init__(self, target: Target) -> None:
         self._layers = [(path, weakref.ref(layer)) for path, layer in own_layers(target)]
@@ -132,7 +132,7 @@ class TrainedModes:
             self._has_updates = True
 
     def of(self, target: Target, updates: int) -> Modes:
-        """Returns the Modes for writing the EMA into `target`. A loaded EMA is assumed to come from training mode."""
+        """Returns the Modes for writing the EMA into `target`. For a loaded EMA, it assumes training mode."""
         is_known = self._has_updates or updates == 0
         return Modes(target, {path for path, _ in self._in_eval} if is_known else ())
 
@@ -140,7 +140,7 @@ class TrainedModes:
 @uncompiled
 def own_layers(target: Target) -> list[tuple[str, torch.nn.Module]]:
     """Returns (path, layer) for each layer whose train() or eval() does more than set flags, parents first."""
-    # emad's EMA classes wrap bare parameter lists in container modules. For those, search for the real model.
+    # emad wraps a bare parameter list in a container module. In that case, find the model that owns the parameters.
     is_holder = type(target) is torch.nn.Module or type(target).__module__.startswith("emad._")
     if isinstance(target, torch.nn.Module) and not is_holder:
         return [(canonical_name(path), layer) for path, layer in _walk(unwrap(target)) if _derives(layer)]
@@ -173,7 +173,7 @@ def _may_switch(layer: torch.nn.Module) -> bool:
 
 
 def _is_small(layer: torch.nn.Module) -> bool:
-    """Returns whether a layer is no bigger than an adapter with its base layer, and so does not wrap a whole model."""
+    """Returns whether a layer has as few nested submodules as an adapter, and so does not wrap a whole model."""
     children = list(_table(layer, "_modules").values())
     if not any(_table(child, "_modules") for child in children):
         return True
@@ -273,7 +273,7 @@ def _parameters_in(model: torch.nn.Module) -> Iterator[torch.Tensor]:
 
 
 def _merging_tensors(layer: torch.nn.Module) -> list[torch.Tensor]:
-    """Returns the float weights of an adapter-sized layer. Larger layers give none: copies would be too big."""
+    """Returns the float weights of an adapter-like layer, or [] for a whole model, which is too big to back up."""
     found = filter(is_plain, _parameters_in(layer) if _is_small(layer) else ())
     wide_floats = (one for one in found if one.is_floating_point() and one.element_size() > 1)
     return [one for one in wide_floats if one.numel()]

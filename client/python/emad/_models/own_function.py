@@ -24,7 +24,8 @@ _ORIGINAL = Original(torch.nn.Module())
 def new_original() -> Any:
     """Returns an empty instance of PyTorch's AveragedModel.
 
-    It is copied, because in PyTorch 1.13 the constructor fails once emad's class is patched into swa_utils.
+    It copies an existing instance, because in PyTorch 1.13 the constructor fails once emad's class is patched into
+    swa_utils.
     """
     return copy.deepcopy(_ORIGINAL)
 
@@ -57,7 +58,7 @@ class OwnFunction:
             self._average.update_parameters(unwrap(model))
 
     def weights_at(self, model: torch.nn.Module, places: Iterable[Place]) -> list[torch.Tensor]:
-        """Returns the model's parameter for each of the averaged module's `places`, or the averaged module's buffer."""
+        """Returns a tensor for each of the averaged module's `places`: the model's parameter, or its own buffer."""
         weights = dict(zip(map(id, self.module.parameters()), unwrap(model).parameters()))
         return [as_real(weights.get(id(place.raw()), place.raw())).detach() for place in places]
 

@@ -30,7 +30,7 @@ class ParamGather:
         self._warning = Once()
 
     def is_late(self, name: str) -> bool:
-        """Returns whether an update would read stale slices now, and warns the first time that it would."""
+        """Returns whether an EMA update would now read other ranks' stale parameter slices. Warns the first time."""
         is_late = any(_is_pending(wrapper()) for wrapper in self._wrappers) if self._wrappers else False
         if is_late and self._warning.take():
             effect = "so the EMA gets the other ranks' slices one step late"
@@ -39,7 +39,7 @@ class ParamGather:
 
 
 def check_gathered(parameters: Iterable[torch.Tensor]) -> None:
-    """Raises ArgumentError if a gather is pending, because swapping in the EMA would then alter training."""
+    """Raises ArgumentError if an all-gather is pending, because swapping in the EMA would then alter training."""
     if any(map(_is_pending, _overlapping(parameters))):
         raise ArgumentError(
             f"{_CAUSE}, so swapping the EMA in now would change the training. First call {_SYNC}, or "
@@ -61,7 +61,7 @@ def _overlapping(parameters: Iterable[torch.Tensor]) -> list[Any]:
 
 
 def _is_pending(wrapper: Any) -> bool:
-    """Returns whether a wrapper has yet to finish its gather. It returns True if the wrapper's state is unreadable."""
+    """Returns whether a Megatron DDP wrapper has yet to all-gather its parameters, or True if that is unknown."""
     if wrapper is None:
         return False
     try:

@@ -35,7 +35,7 @@ class Watch:
         return [(one.data_ptr(), 0 if one.is_inference() else one._version) for one in self._parameters()]
 
     def written(self, may_wait: bool) -> tuple[bool, float]:
-        """Returns whether any parameter was written, and the fraction of all elements that are in changed parameters.
+        """Returns whether any parameter was written since reset(), and the changed parameters' share of elements.
 
         PyTorch does not count writes through `.data`, so values are sampled to find them. For GPU parameters that needs
         a synchronization, so it is done only if `may_wait` is set or another write was detected.
@@ -49,7 +49,7 @@ class Watch:
 
 
 def warn_if_kept(name: str, specifications: Iterable[str], updates: int) -> None:
-    """Warns, after most weights were replaced, if a schedule would keep the old ones in the EMA for long.
+    """Warns if a schedule keeps the initial weights in the EMA for long. Call it if most weights were replaced.
 
     `updates` is the update count at which the EMA starts.
     """

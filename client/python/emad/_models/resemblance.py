@@ -2,7 +2,7 @@
 
 The last check uses a fixed-size sample. A trained matrix stays correlated with its earlier values and with their EMA,
 but not with a matrix from another initialization. Biases, norm scales, frozen layers and fixed tables are similar for
-every seed, so trained matrices are preferred, and each of them casts a vote.
+every seed, so the check prefers trained matrices, and compares each one separately.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ def are_rounded(weights: Sequence[torch.Tensor]) -> bool:
 
 
 def has_16_bits(state: Sequence[torch.Tensor], weights: Sequence[torch.Tensor]) -> bool:
-    """Returns whether a state was saved in 16 bits. Loading may have upcast the state of a 16-bit model since."""
+    """Returns whether `state` was saved in 16 bits, even if it was upcast later and only `weights` are 16-bit."""
     in_state, in_model = (
         any(one.is_floating_point() and one.element_size() < 4 for one in tensors) for tensors in (state, weights)
     )

@@ -55,7 +55,7 @@ class Samples:
         return zlib.crc32(b"".join(bytes(_bytes_of(values).tolist()) for values in self._values))
 
     def are_same(self, tensors: Sequence[torch.Tensor]) -> bool:
-        """Quickly checks that the samples are unchanged. The tensors must still be at the same addresses.
+        """Returns True if the sampled values are unchanged since take(). The tensors must not have moved in memory.
 
         False is inconclusive: call written() to find out.
         """

@@ -24,7 +24,7 @@ from .modules import canonical_name
 Recipe = Any
 """Describes how to build a saved tensor.
 
-It is a tensor name, a "view" or "cat" list, True to keep the checkpoint's values, or None if it is unknown.
+It is a tensor name, a "view" or "cat" list, True to keep the checkpoint's values, or None if tracing failed.
 """
 
 _CHARACTERS_MAX = 12000  # The daemon limits all attributes of a model to 32768 characters in total.
@@ -35,7 +35,7 @@ _log = logging.getLogger("emad")
 
 
 def saved_as(module: torch.nn.Module, shapes: Mapping[str, Sequence[int]]) -> dict[str, dict[str, Recipe]]:
-    """Returns the attribute ``emad.saved_as`` for the transformers models in a module; empty if none needs it.
+    """Returns the attribute ``emad.saved_as`` for a module's transformers models; {} if none converts tensors.
 
     Args:
         module: The averaged module, without wrappers.
@@ -141,7 +141,7 @@ class Trace(torch.overrides.TorchFunctionMode):
         self._contents: dict[Any, Recipe] = {tensor.untyped_storage(): name for name, tensor in sources.items()}
 
     def recipe(self, tensor: torch.Tensor) -> Recipe:
-        """Returns how a tensor is made from the sources. The recipe has the tensor's shape."""
+        """Returns a recipe that builds `tensor`, in its own shape, from the source tensors."""
         flat = self._elements(tensor)
         if flat is None or list(tensor.shape) == (
             list(self._shapes[flat]) if isinstance(flat, str) else flat[0] == "view" and flat[4]
@@ -156,7 +156,7 @@ class Trace(torch.overrides.TorchFunctionMode):
             name == "__setitem__" or name.startswith("__i") or (name.endswith("_") and not name.endswith("__"))
         )
         if may_be_in_place:
-            # A tensor that was modified in place can no longer be described.
+            # No recipe can describe a tensor that was modified in place.
             is_modified = args and isinstance(args[0], torch.Tensor) and (result is None or result is args[0])
             if is_modified:
                 self._contents[args[0].untyped_storage()] = None

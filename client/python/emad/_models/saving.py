@@ -117,7 +117,7 @@ def as_fsdp_saves(module: torch.nn.Module, values: Mapping[str, Any]) -> Any:
     for name, value in values.items():
         path, _, key = name.rpartition(".")
         layer = _inside_fsdp(module.get_submodule(path))
-        # Descend through wrappers that only forward the attribute.
+        # Descend through wrappers to the layer that really owns the tensor.
         while not _owns(layer, key):
             layer = _inside_fsdp(next(layer.children()))
         given.append(
@@ -150,7 +150,7 @@ def _changes_state(layers: list[torch.nn.Module], methods: tuple[str, ...]) -> b
 
 
 def state_with(module: torch.nn.Module, values: Collection[tuple[Place, Any]] = (), keep_vars: bool = False) -> Any:
-    """Returns the state_dict of a module as if it held `values`, leaving out any EMA that is its submodule.
+    """Returns the state_dict that a module would have if it held `values`. Submodules that are EMAs are left out.
 
     A tensor whose value is None is omitted.
     """
@@ -203,7 +203,7 @@ def twin_of(module: torch.nn.Module, values: Collection[tuple[Place, Any]]) -> I
 def _hook_for(hook: Any, twins: dict[int, Any]) -> Any:
     """Returns a hook that is bound to the copied layers in `twins`.
 
-    PyTorch wraps load hooks in an object that refers to the layer. Its pickle methods allow that layer to be replaced.
+    PyTorch wraps load hooks in an object that refers to the layer. That object's __setstate__ can replace the layer.
     """
     if not hasattr(hook, "hook"):
         return rebind(hook, twins)

@@ -18,14 +18,14 @@ _PATTERN_BYTES_MAX = 100
 
 
 class Selection(NamedTuple):
-    """Holds rules for a profile, and the canonical names of the tensors that its `@marked` rule must match."""
+    """Rules such as "copy=*bias" for an EMA profile, and the tensor names that the pattern `@marked` must match."""
 
     rules: list[str]
     marked: frozenset[str] = frozenset()
 
 
 def copying(chosen: Collection[str], names: Collection[str]) -> Selection:
-    """Returns rules that copy exactly the chosen tensors.
+    """Returns rules that make the daemon copy exactly the chosen tensors instead of averaging them.
 
     Glob patterns are preferred if a few of them suffice, because older daemons and stored runs do not know `@marked`.
 
@@ -49,7 +49,7 @@ def copying(chosen: Collection[str], names: Collection[str]) -> Selection:
 
 
 def drops(schedule: str, name: str, is_marked: bool = False, is_float: bool = True, is_buffer: bool = False) -> bool:
-    """Returns whether a tensor is dropped by its first matching rule or, if no rule matches, by the schedule."""
+    """Returns whether the EMA omits a tensor, according to the first matching rule or else the schedule's default."""
     action = action_for(schedule, name, is_marked, is_float)
     return action == "drop" or (not action and (is_buffer or not is_float) and drops_buffers(schedule))
 
@@ -75,7 +75,7 @@ def _patterns_for(name: str) -> Iterator[str]:
 def power_iteration_vectors(module: torch.nn.Module) -> Iterator[torch.Tensor]:
     """Yields the u and v buffers of spectral_norm.
 
-    Averaged, they are not singular vectors and would misscale weights.
+    They must not be averaged: their mean is not a singular vector, and would scale the weights wrongly.
     """
     for inner in (layer for layer in layers_in(module) if layer._buffers):
         buffers = dict(named_buffers_in(inner, recurse=False))

@@ -33,7 +33,7 @@ def is_deepspeed_stage(module: torch.nn.Module) -> bool:
 
 
 def joined(stages: Sequence[torch.nn.Module]) -> torch.nn.Module:
-    """Returns one module for these pipeline stages. The same stages give the same object while it is alive."""
+    """Returns one module for these pipeline stages. Repeated calls return the same cached object."""
     if len(stages) == 1:
         return stages[0]
     key = tuple(map(id, stages))
@@ -87,7 +87,7 @@ class Stages(torch.nn.ModuleList):
         return destination
 
     def _load_from_state_dict(self, state: dict[str, Any], prefix: str, *_: Any) -> None:  # type: ignore[override]
-        """Prefixes each key with the index of the stages that match its longest prefix, so PyTorch can load them."""
+        """Prefixes each key with the list index of every stage that has its layer, as PyTorch expects when loading."""
         known = [{*dict(stage.named_modules(remove_duplicate=False)), *dict(_state_tensors(stage))} for stage in self]
         self._prefix = prefix
         for key in [key for key in state if key.startswith(prefix)]:

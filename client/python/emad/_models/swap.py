@@ -81,7 +81,7 @@ class Swap:
             upload.fill(_writable(tensor.data, value) for tensor, value in pairs)
 
     def put_places(self, values: Iterable[tuple[Place, torch.Tensor]]) -> None:
-        """Like put(), but also puts back buffers that the with block replaces, as model.half() does."""
+        """Like put(), but restore() also reinstates buffer objects that were replaced, as by model.half()."""
         found = [(place, place.raw(), value) for place, value in values]
         self._places += [(place, tensor) for place, tensor, _ in found if place.is_buffer]
         self.put((tensor, value) for _, tensor, value in found)
@@ -139,7 +139,7 @@ class Swap:
             later = swaps[swaps.index(self) + 1 :]
 
             def home(memory: torch.Tensor) -> torch.Tensor:
-                """Returns where to restore a tensor: into the backup of a later swap that is still open, if any."""
+                """Returns the tensor to restore into: a later open swap's backup of `memory`, or `memory` itself."""
                 return next((raw for swap in later if (raw := swap.raw_of(memory)) is not None), memory)
 
             with torch.inference_mode():
@@ -205,7 +205,7 @@ def stored_weights(parameters: Iterable[torch.Tensor]) -> list[torch.Tensor]:
 
 
 def raw_values(tensor: torch.Tensor) -> torch.Tensor | None:
-    """Returns a tensor's values from before all open swaps, or None if it is not swapped.
+    """Returns the values that a tensor had before any active Swap overwrote it, or None if none did.
 
     The result is valid only until those swaps end.
     """

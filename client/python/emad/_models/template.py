@@ -1,6 +1,6 @@
 """Records a model's structure when its EMA is constructed, without copying its weights.
 
-The classes that emad replaces deep-copy the model in their constructors, so hooks, attributes, modes and layers that
+Other libraries' EMA classes deep-copy the model in their constructors, so hooks, attributes, modes and layers that
 are added later do not reach the EMA module. emad copies the structure at the same moment, but allocates the tensors
 only when the EMA module is first requested.
 """
@@ -70,7 +70,7 @@ class Template:
 
 
 class _SharingLarge(torch.overrides.TorchFunctionMode):
-    """Stops copy.deepcopy() from copying large tensors that no layer registers, such as a teacher's in a plain list."""
+    """Makes copy.deepcopy() share large unregistered tensors, such as those of a teacher model kept in a list."""
 
     def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         is_copy = function is torch.Tensor.__deepcopy__ or (

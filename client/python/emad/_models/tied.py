@@ -17,15 +17,15 @@ _NAMES_CHARACTERS_MAX = 16384  # This is half of the daemon's limit for all attr
 
 
 class Tie(NamedTuple):
-    """Two places in a model that hold the same tensor."""
+    """Two parameter or buffer attributes of a model that hold the same tensor."""
 
     place: Place
     known: Place
-    """The place under whose name the EMA stores the tensor."""
+    """The attribute under whose name the EMA stores the tensor."""
 
     @property
     def holds(self) -> bool:
-        """Whether both places still hold the same tensor."""
+        """Whether both attributes still hold the same tensor."""
         return self.place.found() is self.known.found()
 
 
@@ -44,7 +44,7 @@ def further_names(alike: Iterable[Sequence[str]], known: Collection[str]) -> dic
     `known` holds the names that an existing EMA stores. These never become aliases, even if they are tied.
     """
     found: dict[str, str] = {}
-    listed: set[tuple[str, str]] = set()  # The entries that `emad.tied` will probably need.
+    listed: set[tuple[str, str]] = set()  # The likely entries of `emad.tied`, whose size is limited.
     character_count = 0
     for names in alike:
         own = [name for name in names if name in known] or names[:1]
@@ -95,12 +95,12 @@ def _modules_alike(name: str, known: str) -> Iterator[tuple[str, str]]:
 
 
 def with_ties(values: dict[str, Any], ties: Iterable[Tie]) -> dict[str, Any]:
-    """Returns `values` with each tied tensor also under the name that the EMA uses, if only an alias was present."""
+    """Returns `values`, adding the EMA's name for each tied tensor that `values` has only under an alias."""
     names = ((canonical_name(tie.place.name), canonical_name(tie.known.name)) for tie in ties)
     return {**{known: values[name] for name, known in names if name in values}, **values}
 
 
 def ties_of(places: Iterable[Place], names: Mapping[str, str]) -> list[Tie]:
-    """Returns the ties among a model's places, given the alias map from further_names()."""
+    """Returns a Tie for each pair of tied tensors in `places`. `names` is the result of further_names()."""
     own = {canonical_name(place.name): place for place in places}
     return [Tie(own[name], own[known]) for name, known in names.items() if name in own and known in own]

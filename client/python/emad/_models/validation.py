@@ -59,12 +59,12 @@ class Validation:
             self.begin(*swap)
 
     def with_own_buffers(self, model: torch.nn.Module, state: Mapping[str, Any]) -> dict[str, Any]:
-        """Returns the model's own values for those entries of `state` that are buffers which must not be averaged."""
+        """Returns the model's values of the buffers in `state` that are integers or that validation has modified."""
         return {place.state_name: value for place, value in self._own_buffers(model) if place.state_name in state}
 
     @contextlib.contextmanager
     def keeping_own_buffers(self, model: torch.nn.Module) -> Iterator[None]:
-        """Restores the buffers that are not averaged after the with block has overwritten the model."""
+        """Preserves the model's unaveraged buffers, even if the with block overwrites them."""
         own = self._own_buffers(model)
         try:
             yield

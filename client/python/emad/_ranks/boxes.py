@@ -22,7 +22,7 @@ class Box(NamedTuple):
     start: Shape
     """The start of the slice in the local tensor."""
     flat_start: int | None = None
-    """If the local tensor is flat, the index at which the slice starts. It then replaces `start`."""
+    """The index at which the slice starts if the local tensor is flat. If it is set, `start` is ignored."""
     strides: Shape | None = None
     """The strides of the slice in the flat local tensor, or None if it is contiguous there."""
 
@@ -101,7 +101,7 @@ def boxes_of(tensor: Any) -> list[Box]:
 def _shard_order(tensor: Any) -> list[int]:
     """Returns the mesh dimensions in the order in which they shard the tensor.
 
-    Strided placements encode that order themselves, so they get the default.
+    Strided placements encode that order in their split factor, so for them it returns 0, 1, 2 and so on.
     """
     default = list(range(len(tensor.placements)))
     entries = getattr(getattr(tensor, "_spec", None), "shard_order", None)

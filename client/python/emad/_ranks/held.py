@@ -55,7 +55,7 @@ class Held(NamedTuple):
     is_complex: bool = False
     """Whether the tensor is complex, and so is read as pairs of real numbers."""
     placed: Sequence[Placed] = ()
-    """For Megatron, the positions of the local tensor in the full model. `shape` and `boxes` are then local."""
+    """For Megatron, the shard's positions in the full model. If set, `shape` and `boxes` describe only the shard."""
 
     @property
     def is_whole(self) -> bool:
@@ -67,7 +67,7 @@ class Held(NamedTuple):
         return self.kind is None and not self.is_whole
 
     def parts(self, name: str) -> list[Placed]:
-        """Returns the shard's slices with the full tensor that each belongs to. `name` is the canonical name."""
+        """Returns the shard's slices, each with the key and shape of its full tensor. `name` is the default key."""
         return list(self.placed) or [Placed(name, self.shape, box) for box in self.boxes]
 
     def keys(self, name: str) -> list[str]:
@@ -90,9 +90,9 @@ def held_of(places: Places, placement: Placement | None = None) -> dict[str, Hel
 
 
 def held_for(module: torch.nn.Module, names: Collection[str]) -> dict[str, Held]:
-    """Like held_of(), for loading an EMA that has the tensors `names`.
+    """Returns this rank's shard of each tensor, for loading an EMA whose tensors are called `names`.
 
-    The EMA of a Megatron model may cover the full model or only this rank's shard. The names show which.
+    The EMA of a Megatron model may cover the full model or only this rank's shard. `names` shows which is the case.
     """
     module = unwrap(module)
     placement = _placement_if_known(module)
@@ -201,7 +201,7 @@ class _Local:
         if is_other_dtensor and found.device_mesh.ndim == self._tensor.device_mesh.ndim:
             self._tensor = found
         local = local_of(self._tensor)
-        # Keep returning the same object if possible, because an update revalidates every new tensor object.
+        # Keep returning the same object if possible, because an EMA update revalidates each new tensor object.
         if local.data_ptr() != self._local.data_ptr():
             self._local = local
         return self._local

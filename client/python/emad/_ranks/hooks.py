@@ -19,7 +19,7 @@ from .on_cpu import OnCpu
 
 
 def saved_by_model(module: torch.nn.Module, values: OrderedDict[str, Any]) -> Any:
-    """Like as_model_saves(), for DTensors whose shards are on the CPU."""
+    """Returns the state_dict that a module would have if it held `values`, whose DTensor shards are on the CPU."""
     with _on_cpu(module):
         return as_model_saves(module, values)
 

@@ -19,7 +19,7 @@ from .patience import Patience
 
 _WORD_SECONDS = 5.0  # A wait that takes longer than this logs a warning.
 _ANSWER_SECONDS = 1.0  # The time limit for asking the store which ranks are missing. The network may be down.
-_LATE_SECONDS = 5.0  # The extra time after a deadline in which the store may still deliver its verdict.
+_LATE_SECONDS = 5.0  # The extra time after a deadline for the store to report whether all ranks arrived.
 _PAUSE_SECONDS_MAX = 0.1
 _NAMED_MAX = 4
 
@@ -76,7 +76,7 @@ class Meeting:
 
     @classmethod
     def at_start(cls, group: Any) -> Meeting:
-        """Returns the meeting for creating an EMA, before any collective.
+        """Returns the Meeting that the ranks use while they create an EMA. Getting it needs no collective.
 
         All ranks must create EMAs in the same order.
         """
@@ -86,7 +86,7 @@ class Meeting:
         return cls(f"start/{first}/{count}", torch.distributed.get_rank(group), names)
 
     def leave(self) -> None:
-        """Clears this rank's entry. torchrun keeps the store across restarts, and the new ranks reuse the same keys."""
+        """Clears this rank's entry in the store, because ranks that torchrun restarts reuse the store and its keys."""
         self._come_to("")
 
     @contextlib.contextmanager
@@ -154,7 +154,7 @@ class Meeting:
     def _decided(self, call: str, patience: Patience) -> bytes:
         """Returns b"all" if all ranks arrived in time, and b"late" otherwise.
 
-        The first rank to finish waiting decides for all, because the last rank may arrive exactly at the deadline.
+        The rank that stops waiting first sets the result for all, so they agree even if one arrives at the deadline.
         """
         key, began = f"emad/calls/{self._mark}/{call}", time.monotonic()
         self._come_to(call)

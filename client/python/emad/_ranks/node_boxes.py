@@ -22,15 +22,15 @@ T = TypeVar("T")
 _BYTES_AT_ONCE = 64 << 20
 
 MARK = "emad.nodes"
-"""The attribute that identifies the shards of one EMA on different nodes. See emad.nodes in PROTOCOL.md."""
+"""The daemon attribute that marks shards on different nodes as one EMA. See emad.nodes in PROTOCOL.md."""
 
 STEPS = "emad.steps"
-"""The name of a probe tensor with different values at each step. Its EMA shows which steps a shard has averaged."""
+"""The name of a tensor whose values depend only on the step. Its EMA is equal on nodes that averaged the same steps."""
 
 STEPS_SHAPE = (16,)
 
 UNFINISHED = "emad.unfinished"
-"""The metadata key of a version that is still being resharded from other daemons, and so lacks some profiles."""
+"""The metadata key that marks an EMA as incomplete, because its shards are still being moved from other daemons."""
 
 _NAME = re.compile(r"(?s)(.+)\[(\d+:\d+(?:,\d+:\d+)*) of (\d+(?:,\d+)*)\]")
 

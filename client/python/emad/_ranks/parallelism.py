@@ -1,7 +1,7 @@
 """Checks that a state saved by one Megatron rank fits the rank that loads it.
 
-Each pipeline stage numbers its layers from 0, and each rank its experts, so equal names prove nothing. A state
-therefore records the position of its tensors in the full model.
+Each pipeline stage numbers its layers from 0, and each rank its experts, so tensors of the same name may be different
+weights. A state therefore records the position of its tensors in the full model.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ def record_of(placement: Placement) -> str:
 def contradiction(record: str, placement: Placement) -> str:
     """Returns a message if `record` was saved by a different rank or parallelism, and "" otherwise.
 
-    A model that has only gained tensors or layers since then is accepted.
+    Tensors or layers that were added to the model after `record` was saved do not count as a difference.
     """
     here, rows = _boxes(placement), json.loads(record).items()
     saved = {name: [NodeBox(key, *map(tuple, numbers)) for key, *numbers in boxes] for name, boxes in rows}
@@ -40,7 +40,7 @@ def contradiction(record: str, placement: Placement) -> str:
 
 
 def renumbered(stored: Collection[str], here: Collection[str]) -> str:
-    """Returns a tensor name that shows that the number of layers or experts has changed, or "" if there is none."""
+    """Returns a name whose layer or expert index occurs in only one of the two collections, or "" if none does."""
 
     def pattern(name: str) -> str:
         return re.sub(r"\b\d+\b", "0", name)

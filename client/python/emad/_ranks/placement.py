@@ -43,8 +43,8 @@ def is_placeable(module: torch.nn.Module) -> bool:
 def placement_of(module: Any) -> Placement:
     """Returns the positions of a module's tensors in the full model. Raises TypeError if any element has none."""
     stages = [module] if hasattr(module, "sharded_state_dict") else module
-    # Call this before reading tensor addresses, because an MoE router replaces its bfloat16 expert bias by a float32
-    # tensor when it is saved.
+    # Call sharded_state_dict() before reading tensor addresses, because an MoE router replaces its bfloat16 expert bias
+    # by a float32 tensor when it is saved.
     entries = list(_entries([stage.sharded_state_dict() for stage in stages]))
     tensors = {canonical_name(place.name): place.raw().detach() for place in Places(module).places}
     by_address = {tensor.data_ptr(): tensor for tensor in tensors.values() if tensor.numel()}

@@ -56,7 +56,7 @@ class Overwritten:
 def overwriting(
     module: torch.nn.Module, stages: HostMemory | None = None, *, on_device: bool = False
 ) -> Iterator[Overwritten]:
-    """Yields an Overwritten, and restores the module's weights when the with block ends. See Swap for the arguments."""
+    """Yields an object that overwrites the module's shards until the with block ends. See Swap for the arguments."""
     with Swap(stages, on_device=on_device) as swap:
         try:
             yield Overwritten(swap)
@@ -178,7 +178,7 @@ def _sharded(held: Held, name: str, parts: Mapping[str, Parts]) -> torch.Tensor:
 
 
 def rows_of(held: Held, parts: Parts) -> torch.Tensor:
-    """Returns a tensor that is stored in a flat parameter as a DTensor sharded by rows.
+    """Builds a DTensor, sharded by rows, from the `parts` of a tensor that FSDP1 or ZeRO-3 stores flattened.
 
     Unsharded tensors and scalars are returned as plain tensors.
     """

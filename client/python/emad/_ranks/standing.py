@@ -8,7 +8,7 @@ from typing import NamedTuple
 from .._warn import warn
 
 _APART = 0.01
-"""Two shards count as different if their STEPS tensors differ by more than this. Less affects the EMA by under 1%."""
+"""The tolerance for comparing two shards' `Standing.steps`. A smaller difference affects the EMA by under 1%."""
 
 
 class Standing(NamedTuple):
@@ -18,7 +18,7 @@ class Standing(NamedTuple):
     step: int = 0
     updates: int = 0
     steps: Sequence[float] = ()
-    """The EMA of the probe tensor node_boxes.STEPS, or empty if the trainer does not push that tensor."""
+    """The EMA of node_boxes.STEPS, which reveals the steps that were averaged. Empty if the run lacks that tensor."""
     refusal: str = ""
     """The reason why the daemon refused or skipped weights, if it did."""
 

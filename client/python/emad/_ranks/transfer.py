@@ -23,7 +23,7 @@ _Placed = list[tuple[int, torch.Tensor]]  # The bytes of some shards, each with 
 
 
 def share(own: Parts, group: Any, is_wanted: Callable[[NodeBox], bool]) -> list[tuple[NodeBox, torch.Tensor]]:
-    """Offers this rank's shards to the group, and returns on the CPU those of all ranks that `is_wanted` accepts.
+    """All-gathers the ranks' `own` shards, and returns on the CPU the shards that `is_wanted` accepts.
 
     This is a collective: all ranks must call it. A slice that several ranks hold is sent only once.
     """
@@ -87,7 +87,7 @@ def exchange(sent: Mapping[int, Parts], group: Any) -> list[tuple[NodeBox, torch
 
 
 def bytes_of(values: torch.Tensor) -> torch.Tensor:
-    """Returns a flat uint8 view of a contiguous tensor. view(-1) fails here: a single element may keep any stride."""
+    """Returns a flat uint8 view of a contiguous tensor. view(-1) would not reset a 1-element tensor's stride."""
     return values.as_strided((values.numel(),), (1,)).view(torch.uint8)
 
 

@@ -39,7 +39,7 @@ def check_alone(callback: object, others: Iterable[object]) -> None:
 
 @contextlib.contextmanager
 def surrounding(owner: object, name: str, around: Callable[[], Any]) -> Iterator[None]:
-    """Inside the with block, each call of an object's method runs in the context manager that around() returns."""
+    """Wraps the method `name` of `owner` for the with block, so that each call runs in `with around():`."""
     attributes, method = vars(owner), getattr(owner, name)
     before = attributes.get(name)
 

@@ -29,14 +29,14 @@ class LastVersion(NamedTuple):
     """The ids under which the daemon may store the EMA's run."""
     step: int
     number: int | None
-    """The version number, which is needed because another job's edit would have the same step.
+    """The version number, which distinguishes this version from another job's edit at the same step.
 
-    If it is None, `step` is only the last step that was due. Other ranks may not have pushed it yet, or the daemon may
-    have refused it.
+    If it is None, `step` is only the last step at which a push was due. Other ranks may not have pushed that step yet,
+    or the daemon may have refused it.
     """
 
     def locate(self, client: Client, history: Mapping[str, Any]) -> Location:
-        """Returns the names under which the daemon serves the version. Raises NoVersionError if it no longer has it."""
+        """Returns the names under which the daemon serves this version. Raises NoVersionError if it is gone."""
         candidates, shown = [], {}
         if (history.get("run") or {}).get("id") in self.runs:
             shown = self._shown(client)

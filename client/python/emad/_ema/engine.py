@@ -104,9 +104,9 @@ class Engine:
         return self.session.record.count.updates
 
     def read_count(self) -> int:
-        """Returns the update count to show to the script.
+        """Returns the update count that the user's script sees.
 
-        Weights that the script has loaded since the constructor may change which run is resumed, and thus the count.
+        If the script has loaded weights since construction, another run may be resumed, so the count is recomputed.
         """
         may_change = self.session.record.phase is Phase.PENDING and self.is_between_updates
         if may_change and not self.session.is_closed:
@@ -167,11 +167,12 @@ class Engine:
         self.turns.training_thread, target = threading.get_ident(), modules.as_module(target)
         self.expect_no_update()
         if not self.pusher.is_recorded() and self._prepare_or_omit(target):
-            # This is created at the first update, because the script has wrapped its model by then.
+            # Look for overlapped parameter all-gathers only at the first update, when the model has its wrappers.
             self._gather = self._gather or ParamGather(self.session.source.parameters())
             self._modes.on_update()
             self.exporter.before_push()
-            # While a parameter all-gather is pending, the replicas differ. The user has been warned about that.
+            # Skip the replica comparison while a parameter all-gather is pending, because the replicas then differ.
+            # is_late() warns about that.
             if not self._gather.is_late(self.name):
                 self.topology.check.update(self.name, self.updates, self.session.source.replicated, target)
             if self.pusher.limit_every():
@@ -182,7 +183,7 @@ class Engine:
             needs_refresh = self.shadow.mirror.module is not None and (self._modes.may_write or not live.is_supported())
             if needs_refresh:
                 self.pusher.attempt(self.shadow.refresh)
-            # The cost is reported after a push, because only then is the daemon sure to have this job's profiles.
+            # Report the cost of `posthoc` after a push, because only then does the daemon surely have those profiles.
             interval = self.options.posthoc
             if interval is not None and self._should_report_posthoc_cost():
                 _posthoc.report_cost(self.client, self.name, interval)
@@ -193,12 +194,12 @@ class Engine:
 
     @entry
     def prepare(self, target: Any) -> bool:
-        """Does the work of an update that comes before the push. Returns whether it succeeded."""
+        """Opens the run and finds the target's tensors, as update() does before it pushes. Returns False on failure."""
         self.expect_no_update()
         return self._prepare_or_omit(modules.as_module(target))
 
     def checksum(self, weights_at: Callable[[Any], list[torch.Tensor]]) -> dict[str, str]:
-        """Returns metadata with the checksum of the given weights, for an update that pushes other tensors.
+        """Returns push metadata with a checksum of the model's weights, for updates that push an avg_fn's results.
 
         The daemon needs the checksum to recognize the model's weights when a job resumes.
         """
@@ -237,7 +238,7 @@ class Engine:
 
     @entry
     def flush(self, timeout: float | None = None) -> None:
-        # An EMA that has lost its name is kept in this process, so there is nothing to flush.
+        # If a later EMA has taken the run's name, this one's values are in this process, so there is nothing to flush.
         if self.session.record.phase is not Phase.DISPLACED:
             self.resumer.show()
             self.reader.flush(timeout)
@@ -248,7 +249,7 @@ class Engine:
         self._missing_update.on_copy()
         self.shadow.sync()
         state = self.resumer.state(with_values)
-        # Do not warn if the state may only be a template that torch.distributed.checkpoint will load into.
+        # Emit the deferred warning about an early read, unless this state may only be a template to load into.
         if not self.session.has_optimizer and "torch.distributed.checkpoint" not in sys.modules:
             self.resumer.read_warning.emit()
         return self._gathered(state) if self._is_saved_whole else state
@@ -266,10 +267,10 @@ class Engine:
         return values
 
     def fit_template(self, values: MutableMapping[str, Any], prefix: str = "") -> None:
-        """Removes the layers' extra state from a state dict that a sharded job takes before its first update or load.
+        """Removes the get_extra_state() entries from a state dict that a sharded job takes before any update or load.
 
-        torch.distributed.checkpoint loads into that state dict, and requires each of its keys in the checkpoint.
-        Existing checkpoints may have no extra state. The EMA does not need it, because it uses the model's.
+        torch.distributed.checkpoint loads into that state dict, and fails if the checkpoint lacks one of its keys, as
+        existing checkpoints may. The EMA does not need these entries, because it uses the model's extra state.
         """
         is_training = self.is_pending and self.session.has_optimizer
         if is_training and self.topology.plan is not None:
@@ -313,12 +314,12 @@ class Engine:
         self.session.reconfigure(schedule, register)
         if incoming is not None:
             self._missing_update.on_load()
-            # If the model is already freed, its weights were kept as the EMA's initial values. Release them now.
+            # A freed model's weights were kept in case the EMA had to start from them. Release them now.
             self.session.source.on_free()
 
     @entry
     def is_load_refused(self, problems: Sequence[str]) -> bool:
-        """Returns whether PyTorch will refuse the load on this rank. Raises if it will only on another rank.
+        """Returns whether this rank has `problems` with a loaded state. Raises if only another rank has some.
 
         This is a collective: all ranks must call it.
         """
@@ -326,7 +327,7 @@ class Engine:
 
     @entry
     def restart_schedule(self, count: int, keeps_values: bool) -> None:
-        """Continues the schedule from another count, as torch's AveragedModel does when n_averaged is set."""
+        """Continues the schedule from update `count`, as torch's AveragedModel does when n_averaged is set."""
         self.shadow.sync()
         self.resumer.settle("edited")
         profile = self.session.options.profile
@@ -385,7 +386,7 @@ class Engine:
         return self.session.dropped(self.options.profile)
 
     def modes_of(self, target: Any) -> Modes:
-        """Returns a helper that puts the target's layers into their training-time modes to write EMA values."""
+        """Returns a helper that switches the target's layers to their training modes while EMA values are written."""
         return self._modes.of(target, self.updates)
 
     def copy_to(self, target: Any) -> None:
@@ -424,8 +425,7 @@ class Engine:
     @entry
     def set_attributes(self, attributes: Mapping[str, Any]) -> None:
         """Adds attributes that readers get with the EMA. They are sent once this job has chosen its run."""
-        # Wait for the background copy here. The C library would wait too, but it would delay a Ctrl-C until a later
-        # call.
+        # Wait for the background copy in Python. If the C library waited instead, Ctrl-C would surface only later.
         self.pusher.fence()
         session, before = self.session, self.session.attributes
         session.attributes = {**before, **attributes}
@@ -463,7 +463,7 @@ class Engine:
 
     def _open(self, weights: WeightSource, options: Options, setup: Setup) -> Handover:
         optimizers = optimizers_of(options.optimizer)
-        # Drop the reference, so that the EMA does not keep the optimizer's state alive.
+        # Drop the optimizer from the options, so that the EMA does not keep its state alive.
         options = dataclasses.replace(options, optimizer=None)
         self.session = session = open_session(weights, options, setup)
         self.lock, topology, source = session.lock, session.topology, session.source
@@ -504,7 +504,7 @@ class Engine:
         """Selects the tensors to average so that they match those of the stored run, if there is one."""
         session, source, topology = self.session, self.session.source, self.session.topology
 
-        # This request makes the daemon load the run from disk, so it is made only if the source needs the answer.
+        # show() makes the daemon load the run from disk, so call it only if the run's tensor list is needed.
         @functools.cache
         def rows() -> list[dict[str, Any]]:
             return [] if session.is_unnamed else list((session.show() or {}).get("tensors", []))
@@ -526,7 +526,7 @@ class Engine:
         if is_exiting or os.getpid() != process:
             return
         session = self.session
-        # Only the script's own threads may wait for the background copy. Another thread could deadlock on itself.
+        # Only the training and main threads may wait for the background copy. Any other may be the copying thread.
         is_script = threading.get_ident() in (self.turns.training_thread, threading.main_thread().ident)
         must_defer = not is_script or self.turns.callers or self.pusher.is_capturing() or is_traced()
         if must_defer:
@@ -604,10 +604,7 @@ class Engine:
 
     @entry
     def _reaches_daemon(self) -> bool:
-        """Returns whether the daemon responds, before the EMA is changed.
-
-        The shards of an open run all get one answer.
-        """
+        """Returns whether the daemon responds. Once the run is open, all ranks of a sharded EMA get the same answer."""
         if self.topology.plan is not None and self.session.record.phase is Phase.OPEN:
             return self.pusher.attempt(lambda: self.topology.together(self.reader.flush, "reach its daemon"))
         # A DDP replica must skip the same updates as rank 0, so that their counts stay equal.
@@ -624,9 +621,9 @@ class Engine:
 
     @entry
     def _settle_for_read(self) -> None:
-        """Resolves a pending load before a swap.
+        """Processes any loaded state before a swap begins.
 
-        That may release the run's name, which frees the staging buffers that the swap is about to use.
+        Doing so during the swap could release the run's name, and with it the staging buffers that the swap uses.
         """
         self.shadow.sync()
         self.resumer.prepare_read("use" if self.session.has_optimizer else "peek")

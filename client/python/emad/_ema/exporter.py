@@ -25,7 +25,7 @@ from .source import Tensors
 
 
 class _Score(NamedTuple):
-    """A score that is kept back, because the daemon does not have its version yet."""
+    """A score that is sent later, because the daemon does not have the scored version of the EMA yet."""
 
     profile: str
     values: Mapping[str, float]
@@ -38,7 +38,7 @@ class Exporter:
     """Makes sure that saved files and scores belong to this job's EMA, and not to another stored run."""
 
     def __init__(self, session: Session, reader: Reader, resumer: Resumer, sync: Callable[[], None]) -> None:
-        """`sync` sends the script's writes to the averaged module to the daemon."""
+        """`sync` updates the daemon's EMA with whatever the script has written into the averaged module."""
         self._session, self._reader, self._resumer, self._sync = session, reader, resumer, sync
         self._early_scores: list[_Score] = []
 
@@ -71,7 +71,7 @@ class Exporter:
         return exported
 
     def score(self, scores: Mapping[str, Any], profile: str | None, lower: _scores.Lower) -> int:
-        """Returns the step that was scored."""
+        """Stores the scores for the EMA's current version, and returns that version's step."""
         session, topology, resumer = self._session, self._session.topology, self._resumer
         self._sync()
         is_shard = topology.plan is not None and not (topology.has_other_nodes and resumer.held is None)
@@ -95,7 +95,7 @@ class Exporter:
         return step
 
     def before_push(self) -> None:
-        """Sends the scores that were kept back, unless the job has since resumed another version."""
+        """Sends the deferred scores, unless the job has since resumed at another update count."""
         while self._early_scores:
             score = self._early_scores.pop(0)
             if self._session.record.count.updates == score.updates:

@@ -1,8 +1,8 @@
 """Warns if a script steps its optimizer but never updates its EMA.
 
 An EMA that starts late on purpose also has no updates for a while, and checkpoints may save its state during that time.
-So only using the values warns at once. In all other cases the warning comes at the end, if there has still been no
-update.
+So the warning comes at once only if the script uses the EMA's values. Otherwise it comes when the EMA is closed or the
+program exits, if there has still been no update.
 """
 
 from __future__ import annotations
@@ -27,10 +27,7 @@ class MissingUpdate:
         self._steps = 0
         self._has_reader = name is not None
         self.hooks: list[Callable[[], None]] = []
-        """Functions that remove the hooks that call on_step().
-
-        They are called once the warning is no longer possible.
-        """
+        """Functions that remove the optimizer hooks that call on_step(). cancel() runs them."""
         self._finalizer = weakref.finalize(ema, self._collected)
 
     def on_step(self, *_: object) -> None:

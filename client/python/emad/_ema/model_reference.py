@@ -38,7 +38,7 @@ class ModelReference:
 
     @property
     def module(self) -> torch.nn.Module:
-        """The module. After it was freed, this is a new object of the same class with the same layers and tensors."""
+        """The unwrapped module or, once that is freed, a new object of its class with the same layers and tensors."""
         module = self._module()
         return self._shell if module is None else module
 
@@ -101,15 +101,16 @@ def is_traced() -> bool:
 
 
 def stand_in_for(module: torch.nn.Module, averaged: Collection[int], known: Mapping[int, Any]) -> torch.nn.Module:
-    """Returns a copy of the module that shares its memory, except for the parameters whose ids are in `averaged`.
+    """Returns a copy of the module that shares its tensors, but has NaN placeholders for the averaged parameters.
 
-    `known` maps ids to the objects that replace them in the copy, like the memo of copy.deepcopy.
+    `averaged` has the ids of those parameters. `known` maps ids to the objects that replace them in the copy, like the
+    memo of copy.deepcopy.
     """
     tensors = {}
     for _, _, _, tensor, _ in entries_in(module):
         if is_plain(tensor) and tensor.grad_fn is None:
             value = tensor.detach()
-            # Use NaN, so that the placeholder cannot be averaged without an error.
+            # An expanded NaN takes no memory, and causes an error if it is ever averaged by mistake.
             if id(tensor) in averaged and tensor.is_floating_point():
                 value = torch.full((), math.nan, device=tensor.device).to(tensor.dtype).expand(tensor.shape)
             is_parameter = isinstance(tensor, torch.nn.Parameter)

@@ -96,7 +96,7 @@ class ModuleSource(WeightSource):
         leaves out a frozen `teacher_model`, as Ultralytics' ModelEMA does.
         """
         self._reference = ModelReference(as_module(model))
-        # The module that joins a list of pipeline stages has no other owner, so it needs a strong reference.
+        # For a list of pipeline stages, as_module() creates a container that only a strong reference keeps alive.
         self._may_be_weak = not is_stage_list(model)
         super().__init__(type(self.module).__name__, owner)
         self.is_pipeline = is_stage_list(model)
@@ -110,12 +110,12 @@ class ModuleSource(WeightSource):
         self._masters = None if options.weights is None else Masters(options.weights)
         self._is_copied, self._marked = is_copied, frozenset(options.marked)
         self._trainable_only, self._skips_teacher = trainable_only, skips_teacher
-        # Drop the reference, so that the EMA does not keep the optimizer's state alive.
+        # Drop the optimizer from the options, so that the EMA does not keep its state alive.
         self._options = dataclasses.replace(options, optimizer=None)
         self._has_teacher = False  # Whether the stored run includes `teacher_model`, which an earlier release averaged.
         # The tensor names of the stored run. Earlier releases registered tied weights under all their names.
         self._known: Collection[str] = ()
-        # Maps tensor names to those under which an earlier release registered a Fabric model.
+        # Maps each tensor name to its names in an earlier release's run, which include Fabric's wrapper prefix.
         self._former: dict[str, list[str]] = {}
         self.found: Places
         # A template for copies of the module, and the tensor shapes for which it was made.
@@ -176,7 +176,7 @@ class ModuleSource(WeightSource):
             self._bind(self._places_of(self.module))
         self._known = {canonical_name(place.name) for place in self.places}
         for name, parameter in named_parameters_in(self.module):
-            # Warn only of weights and biases. Modules use other empty parameters just to find their device.
+            # Warn only of empty weights and biases. Some modules keep another empty parameter to track their device.
             if parameter.numel() == 0 and any(word in name.rpartition(".")[2] for word in ("weight", "bias")):
                 advice = "if a library keeps its values elsewhere, they are not averaged"
                 warn(f"parameter '{name}' of '{self.name}' has no elements: {advice}", ModelWarning)
@@ -200,7 +200,7 @@ class ModuleSource(WeightSource):
         if target is self.model and self.found.seem_current():
             if self._may_be_weak or self.is_pipeline:
                 return None
-            # The same object was passed twice, so it is not a temporary container, and a weak reference is safe.
+            # The script has passed this object before, so it keeps it alive, and a weak reference is safe.
             self._may_be_weak = True
         found = self._places_of(unwrap(target))
         found.places = self._in_registered_order(found.places)
@@ -211,8 +211,8 @@ class ModuleSource(WeightSource):
         needed = {id(one.found()) for one in own if name_of(one) in kept or name_of(one).startswith(self.unlisted)}
         # Keep non-contiguous parameters, from which the averaged module gets its memory format, such as channels_last.
         needed.update(id(one) for one in parameters_in(self.module) if is_plain(one) and not one.is_contiguous())
-        # Layers that merge their weights, as LoRA does, are unmerged whenever an unaveraged tensor is read. They need
-        # their weights for that.
+        # Keep the weights of layers that merge them in eval(), as LoRA does. Such layers are unmerged whenever an
+        # unaveraged tensor is read.
         if self.following(dict.fromkeys(name for name in map(name_of, self.places) if name not in kept)):
             needed.update(id(one) for layer in writing_layers(self.module) for one in parameters_in(layer))
         stand_in = stand_in_for(self.module, {id(one.found()) for one in own} - needed, self._not_copied())
@@ -243,7 +243,7 @@ class ModuleSource(WeightSource):
     def lacking(self, found: Places, module: torch.nn.Module | None) -> dict[str, Any]:
         """Returns the attribute ``emad.lacks``, which describes the state_dict entries that the daemon does not have.
 
-        The extra state of `module` counts as such entries.
+        They include the get_extra_state() entries of `module`, if it is given.
         """
         registered = {*map(name_of, found.places), *(name_of(tie.place) for tie in found.ties)}
         why = "they are not averaged; ema.save() in the training script writes them, too"
@@ -274,7 +274,7 @@ class ModuleSource(WeightSource):
         return with_ties(self._loaded(self.without_base(state), needed, is_as_saved), self.found.ties)
 
     def without_base(self, state: Tensors) -> Tensors:
-        """Returns `state` without the entries of unreadable (quantized) tensors. The EMA always uses the model's."""
+        """Returns `state` without the entries of quantized tensors, which the EMA always takes from the model."""
         base = {*base_entries(self.module, state), *(key for key, value in state.items() if is_unreadable(value))}
         kept: Any = copies.copy(state) if base else state  # A shallow copy keeps the state's _metadata.
         for key in base:

@@ -29,7 +29,7 @@ from .source import Read, Tensors, WeightSource
 
 
 class _Table(dict[int, Any]):
-    """Maps an index to the parameter that the current call was given, or else to the one from the constructor."""
+    """Maps an index to the parameter that holding() has set, or else to the one passed to the constructor."""
 
     def __init__(self, references: Sequence[Callable[[], Any]]) -> None:
         super().__init__()
@@ -78,10 +78,7 @@ class ParameterSource(WeightSource):
         self.reset()
 
     def adopt(self, names_at_daemon: Callable[[], Collection[str] | None]) -> None:
-        """Skips quantized parameters unless the stored run has them.
-
-        Earlier releases registered those of bitsandbytes.
-        """
+        """Skips quantized parameters, unless an earlier release has registered them in the stored run."""
         known = (names_at_daemon() if self._unreadable else None) or ()
         self._use([one for one in self.all if one.name not in self._unreadable or canonical_name(one.name) in known])
 
@@ -118,10 +115,7 @@ class ParameterSource(WeightSource):
         return [index for index, place in enumerate(self.places) if place.key in died]
 
     def named(self, step: int | None = None) -> dict[str, Any]:
-        """Returns the weights by name.
-
-        Freed ones are replaced by NaN, so that the EMA can still be loaded and edited.
-        """
+        """Returns the weights by name, with NaN for freed ones so that the EMA can still be loaded and edited."""
         weights = {place.name: place.table[place.key].detach() for place in self.places if place.found() is not None}
         for name in weights.keys() - self._placeholders.keys():
             nan = torch.full((), math.nan, device="cpu").to(weights[name].dtype)

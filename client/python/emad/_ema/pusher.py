@@ -49,16 +49,14 @@ class Pusher:
         self.every = Every(None if options.every == "auto" else options.every)
         self.trouble = Trouble()
         self.is_asynchronous = False
-        """Whether the weights may be copied after update() has returned, because optimizer.step() waits for the copy.
-        """
+        """Whether the copy of the weights may outlast update(). It may if optimizer.step() waits for that copy."""
         self.is_in_step = False
-        """Whether the caller is a training step. A step must not wait a second time for a daemon that hangs."""
+        """Whether in_step() is running. Requests then fail at once if the daemon is known to hang."""
         self.calls = 0
         """The number of update() calls. Loads and failures do not change it, so it is the same on all ranks."""
         self._failed_call = -2
         self._write_check = WriteCheck()
-        # One entry for each update that was skipped before the run was open: True if it was refused, False if it was
-        # lost.
+        # One entry per update that was skipped before the run was open: True if refused, False if lost.
         self._early: list[bool] = []
         self.are_attributes_unsent = False
         self._phase = phase_of(options.own_schedule, self.every.value)
@@ -81,7 +79,7 @@ class Pusher:
             self._follow_device(tensors, range(len(tensors)))
 
     def limit_every(self) -> bool:
-        """Lowers the interval that every="auto" chose if the schedules or frequent reads require it.
+        """Lowers the copy interval that every="auto" chose, if the schedules or frequent reads require it.
 
         Returns whether the interval was lowered.
         """
@@ -109,7 +107,7 @@ class Pusher:
         count = _advanced(before, weight)
         self.calls += 1
         self.every.on_update()
-        # Move the counts of updates that were skipped earlier to the registration, which now exists.
+        # Report to the daemon the updates that were skipped before this job had a registration.
         while self._early:
             is_refused = self._early.pop()
             session.missed.add(Counts(refused=-1) if is_refused else Counts(lost=-1))
@@ -161,7 +159,7 @@ class Pusher:
         self.calls = self._failed_call = self.calls + 1
         if session.trainer is not None and session.record.is_own:
             session.trainer.omit(session.record.count.updates + 1, is_refused)
-            # Flush to report the refusal to the daemon now, because a diverged run may never push again.
+            # Flush, so that the daemon learns of the refusal now. A diverged run may never push again.
             if is_refused:
                 self.attempt(session.trainer.flush_quietly)
         elif not session.topology.follows:
@@ -192,7 +190,7 @@ class Pusher:
             before = self.is_in_step
             try:
                 self.is_in_step = True
-                # A shard skips this check and fails in its flush instead, which passes the error on to the other ranks.
+                # A rank of a sharded EMA must not fail alone here. Its flush fails instead, and raises on all ranks.
                 if session.topology.plan is None:
                     self.check_stall()
                 return work()
@@ -252,7 +250,7 @@ class Pusher:
         return True
 
     def release_dead(self) -> None:
-        """Frees the memory of parameters that were garbage-collected, unless it is being copied."""
+        """Frees the memory of parameters that were garbage-collected, unless a background copy is running."""
         trainer = self._session.trainer
         if trainer is not None and not trainer.is_copying:
             for index in self._source.died():
@@ -279,12 +277,12 @@ class Pusher:
         self.warn_failure(error, updates)
 
     def warn_failure(self, error: Exception, updates: int | None = None) -> None:
-        """Warns of a failure without tracking timeouts. The C library tracks those of pushes itself."""
+        """Like fail(), but a timeout does not make later requests fail. For pushes, the C library does that itself."""
         self._failed_call, record = self.calls, self._session.record
         self.trouble.begin(record.name, record.count.updates if updates is None else updates, error)
 
     def succeed(self) -> None:
-        """Records that the daemon has accepted a request, which ends the current failure."""
+        """Records that the daemon has accepted a request, so that the next failure gets a new warning."""
         trainer = self._session.trainer
         has_restarted = trainer is not None and trainer.warn_if_restarted()
         if not has_restarted and self.trouble.warning.is_reported:
@@ -333,9 +331,9 @@ class Pusher:
     def _snapshot(
         self, trainer: EngineTrainer, count: Count, enclosure: Enclosure | None, is_again: bool = False
     ) -> None:
-        """Pushes the weights, and then commits the count.
+        """Pushes the weights, and then stores `count` in the session's record.
 
-        In this order, a signal handler never sees a count whose weights have not been submitted.
+        In this order, a signal handler never sees an update count whose weights have not been submitted.
         """
         step, tensors = count.updates, None
         try:
@@ -343,7 +341,7 @@ class Pusher:
             self._hand_over(trainer, step, tensors, enclosure)
             self._session.commit_push(count)
         except Exception as error:
-            # The caller has passed tensors that differ from the registered ones.
+            # Tensors that differ from the registered ones are a usage error, so raise instead of warning.
             if tensors is None and isinstance(error, (TypeError, ValueError)):
                 raise
             self._session.commit_push(count)
@@ -368,8 +366,8 @@ class Pusher:
         if device is None:
             trainer.push_taken(step, tensors, enclosure, self.is_asynchronous and check.has_passed)
             return
-        # With an optimizer, may_wait keeps the GPU buffer small. If the copy must not overlap with training yet, the
-        # fence below makes the training stream wait for it.
+        # may_wait lets the copy overlap with training, which needs a smaller GPU buffer. Until the write check has
+        # shown that the weights stay unchanged between steps, the fence makes the training stream wait for the copy.
         device.push(step, tensors, enclosure, may_wait=self.is_asynchronous)
         if not check.has_passed:
             device.fence()
@@ -470,10 +468,9 @@ class Pusher:
 
 
 def _advanced(count: Count, weight: float) -> Count:
-    """Returns the count after one more update.
+    """Returns the counters after one more update, with `weight` being the argument of update().
 
-    An update with an integer weight counts as that many steps. Any other counts as one step, and its weight is sent
-    with the push.
+    An integer `weight` counts as that many steps. Any other counts as one step, and is sent with the push.
     """
     if weight == 1:
         return Count(count.updates + 1, count.extra, count.weight + 1, count.is_weighted, count.uncounted)

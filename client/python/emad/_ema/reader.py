@@ -60,7 +60,7 @@ class Reader:
 
     def __init__(self, session: Session, pusher: Pusher, turns: Turns) -> None:
         self._session, self._pusher, self._turns = session, pusher, turns
-        self._refusal = ""  # The latest refusal of an update that was reported to all nodes.
+        self._refusal = ""  # The daemon's latest reason for refusing an update, as reported to all nodes.
         self._abandoned_step = -1  # The step for which a signal handler has given up waiting for the other ranks.
 
     def is_interrupting(self) -> bool:
@@ -132,7 +132,7 @@ class Reader:
 
     def state(self, read: Callable[[str, Consume], Version], with_values: bool = True) -> State:
         """Returns a copy of all profiles, each read with `read`. Without `with_values`, the main one is left empty."""
-        # Retry until all profiles have the same step. In a signal handler, an update may be applied between two reads.
+        # Retry until all profiles have the same step. In a signal handler, the daemon may advance between two reads.
         for _ in range(_ATTEMPTS):
             shown = self._shown()
             values, versions = self._profiles(read, with_values, shown)
@@ -175,7 +175,7 @@ class Reader:
         return exported if file is path else exported._replace(bytes=os.path.getsize(path))
 
     def score(self, scores: Mapping[str, Any], profile: str | None, lower: Any) -> int:
-        """Returns the step that was scored."""
+        """Stores the scores for the EMA's newest version, and returns that version's step."""
         session = self._session
         self.flush()
         name = self._locate().version
@@ -184,10 +184,7 @@ class Reader:
             return view.step
 
     def _locate(self) -> Location:
-        """Returns the names under which the EMA is served.
-
-        It may replace session.client, so call it before using that.
-        """
+        """Returns the names under which the EMA is served. It may replace session.client, so read that afterwards."""
         return self._session.locate(self._pusher.step_of(self._session.record.count.updates))
 
     def _show(self) -> dict[str, Any]:
@@ -196,7 +193,7 @@ class Reader:
         return (session.show() or {}) if session.is_open else session.client.show(name)
 
     def _lacks(self, profile: str | None) -> bool:
-        """Whether the job's run is still undecided, and the stored run cannot serve this profile."""
+        """Whether the job has not chosen its run yet, and the daemon cannot serve this profile to it."""
         session = self._session
         if not session.record.is_undecided or self.is_interrupting():
             return False
@@ -245,9 +242,9 @@ class Reader:
         return list(dict.fromkeys([own[0], *kept])) if self._session.record.is_own else own
 
     def _shown(self) -> dict[str, Any]:
-        """Returns the daemon's description of this job's own run.
+        """Returns the daemon's description of the run if that is this job's, or else an empty dict.
 
-        It lists all tensors, so request it once per state.
+        The reply lists all tensors and can be large, so request it only once per saved state.
         """
         if not self._session.record.is_own:
             return {}
@@ -259,8 +256,8 @@ class Reader:
         count, step = self._session.record.count, versions[main].step
         is_count_off = self._is_in_handler() and step and pusher.step_of(count.updates) != step
         if is_count_off:
-            # Make the count match the values. Either the interrupted update was applied but not counted, or the last
-            # update has not reached the daemon from all ranks.
+            # Make the saved update count match the saved values. Either the interrupted update was applied but not
+            # counted, or the last update has not reached the daemon from all ranks.
             count = count._replace(updates=step if step > count.updates else step + pusher.every.value - 1)
         counters = {name: (version.updates, version.calls) for name, version in versions.items()}
         lineage = (shown or (self._show() if self._session.is_open else {})).get("lineage", "")
@@ -275,7 +272,7 @@ class Reader:
             version = Version(view.version, view.step, view.updates, calls, "cadence=" in metadata["emad.schedule"])
             if version[:2] != known:
                 values: Tensors = view.state_dict()
-                # There has been no update since the registration, so the daemon may lack newly added tensors.
+                # Until the first update after a registration, the daemon may lack newly added tensors.
                 if session.trainer is not None and view.version <= session.trainer.version:
                     values = session.source.completed(values, lambda: self._dropped(profile))
                 with torch.no_grad():
@@ -353,16 +350,13 @@ class Reader:
         try:
             try:
                 trainer.flush(timeout)
-            except NoModelError:  # The daemon had lost the run and now has it again. The pusher warns about that.
+            except NoModelError:  # The daemon had lost the run, and has registered it again. The pusher warns.
                 trainer.flush(timeout)
         except RefusedError as error:
             warn(f"'{session.name}': {error}; the EMA continues without it", DaemonWarning)
 
     def _flush_with_others(self, timeout: float | None) -> None:
-        """Flushes.
-
-        Without a timeout, it waits longer for ranks that are behind, as they may be writing a checkpoint.
-        """
+        """Like _flush(), but without a timeout it waits longer for late ranks, which may be writing a checkpoint."""
         session, patience = self._session, None
         warning_due = time.monotonic() + session.client.timeout
         while timeout is None and self._may_wait_for_peers():

@@ -45,9 +45,9 @@ class Schedule:
 
     specification: str
     alternatives: tuple[str, ...] = ()
-    """Other schedules that a stored run may keep when it is resumed, such as those that earlier releases chose."""
+    """Schedules that are also accepted when a stored run is resumed, such as those that earlier releases chose."""
     takes_updates: bool = False
-    """Whether the schedule accepts the key `updates`, which sets the initial count of a run that starts late."""
+    """Whether the schedule accepts the key `updates`, the initial update count of a run that starts late."""
     rules: tuple[str, ...] = ()
     """Per-tensor rules that are appended to every profile, after the user's own rules."""
     marked: frozenset[str] = frozenset()
@@ -69,7 +69,7 @@ class Record(NamedTuple):
     """A counter that increases whenever the EMA's values change other than by an update, such as by a load."""
     mismatch: Mismatch = "none"
     refusal: Error | None = None
-    """The error with which the daemon reported the mismatch."""
+    """The error with which the daemon reported `mismatch`, the difference between the stored run and the script."""
     ids: tuple[tuple[str, ...], tuple[str, ...]] = ((), ())
     """The run's current ids and its original ids, from the daemons of all nodes."""
 

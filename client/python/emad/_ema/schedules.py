@@ -14,10 +14,7 @@ from .._warn import UsageWarning, warn
 
 
 class Fixed:
-    """An attribute that can be set only once.
-
-    It is part of the schedule, so a later assignment would have no effect.
-    """
+    """A write-once attribute. Its value is built into the schedule, so a later assignment would have no effect."""
 
     def __set_name__(self, _owner: type, name: str) -> None:
         self._name = name
@@ -72,7 +69,7 @@ def warmup_decay(step: float, gamma: float, power: float) -> float:
 
 
 def phase_of(specification: str | None, every: int) -> int:
-    """Returns the value of `update % every` at which the weights must be copied to suit the schedule."""
+    """Returns the remainder `update % every` at which to copy, for a schedule that uses only every n-th update."""
     if specification is None or every == 1:
         return 0
     rhythm, rest = ctypes.c_uint64(), ctypes.c_uint64()

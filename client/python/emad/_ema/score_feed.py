@@ -32,7 +32,7 @@ def row_of(step: int, scores: Mapping[str, float], profile: str | None = None) -
 
 
 class ScoreFeed:
-    """Returns each score of a run once."""
+    """Polls the daemon for a run's scores, and returns each of them only once."""
 
     def __init__(self) -> None:
         self._seen: dict[int, Row] = {}
@@ -56,10 +56,7 @@ class ScoreFeed:
                 self.skip([row_of(step, {name: float(value)}, profile)])
 
     def poll(self, client: Connection, model: str, main_profile: str) -> list[Row]:
-        """Returns the new and changed scores, one row per step, oldest first.
-
-        Returns none if the daemon is unavailable.
-        """
+        """Returns the new and changed scores, one row per step, oldest first, or [] if the daemon is unavailable."""
         if time.monotonic() < self._paused_until:
             return []
         try:
@@ -82,8 +79,5 @@ class ScoreFeed:
 
 
 def _is_new(value: float, seen: float | None) -> bool:
-    """Whether a score is new or has changed.
-
-    Non-finite values count as equal, because the daemon reports all as NaN.
-    """
+    """Whether a score is new or has changed. Infinity equals NaN here, because the daemon reports both as NaN."""
     return seen is None or (value != seen and (math.isfinite(value) or math.isfinite(seen)))

@@ -87,10 +87,7 @@ class Session:
         """Called before a registration ends."""
         self.has_updated = threading.Event()
         self.has_name = True
-        """False while the job has released the run's name.
-
-        It then has no registration until it takes the name again.
-        """
+        """False after the job has released the run's name, and with it its registration, until it takes it again."""
         self._end_keeping_open: Callable[[], None] | None = None
         self.missed = Missed(name)
         self.is_closed = self._is_name_locked = False
@@ -116,7 +113,7 @@ class Session:
     def policy(self) -> str:
         """The policy for a lagging daemon. With several nodes, "skip" is replaced by "coalesce".
 
-        Each node's daemon would skip other steps, but all must end up with the same ones.
+        With "skip", the nodes' daemons would skip different steps, and their shards would no longer match.
         """
         return "coalesce" if self.options.policy == "skip" and self.topology.has_other_nodes else self.options.policy
 
@@ -128,7 +125,7 @@ class Session:
         self.source.name = self.record.name
 
     def commit_values(self, **changes: Any) -> None:
-        """Like commit(), for a change that also replaces the EMA's values. It increments the generation."""
+        """Like commit(), for a change that also replaces the EMA's values. This makes cached copies stale."""
         self.commit(generation=self.record.generation + 1, **changes)
 
     def commit_push(self, count: Count) -> None:
@@ -141,8 +138,8 @@ class Session:
     def reconfigure(self, schedule: Schedule | None, register: Callable[[], None]) -> None:
         """Changes the main profile's schedule, if one is given, and calls `register`.
 
-        `register` finds the new schedule recorded as a mismatch, and sends it to the daemon unless the run is still
-        undecided. If the schedule is invalid or cannot be sent, the record keeps the previous one.
+        The change sets `record.mismatch`, upon which `register` sends the schedule to the daemon if the job has chosen
+        its run. If the schedule is invalid or cannot be sent, the record keeps the previous one.
         """
         before = self.record
         if schedule is None or (schedule.specification, schedule.marked) == (
@@ -189,7 +186,7 @@ class Session:
         return {**profiles, **_posthoc.profiles(options.posthoc, profiles[options.profile])}
 
     def dropped(self, profile: str) -> set[str]:
-        """Returns the tensors that `profile` does not store, by the names that per-tensor rules are matched against."""
+        """Returns the tensors that `profile` does not store, named as in the schedule's per-tensor rules."""
         own = self.profiles(rules=()).get(profile)
         may_drop = own is not None and ("drop" in own or drops_buffers(own))
         if not may_drop:
@@ -197,10 +194,10 @@ class Session:
         return self.source.dropped_by(self.profiles()[profile], {*self.options.marked, *self.record.schedule.marked})
 
     def guards(self) -> Guards:
-        """Returns the guards to register with.
+        """Returns the `guards` option for Client.trainer.
 
-        By default a non-finite value makes the daemon refuse the whole step. Only that tensor is skipped if there are
-        several nodes, which must agree on the steps, or if an infinite mask would get every step refused.
+        By default, one non-finite value makes the daemon refuse the whole step. The daemon skips only the affected
+        tensor if several nodes must keep the same steps, or if an infinite mask buffer would get every step refused.
         """
         is_default = self.options.guards is None and (self.topology.has_other_nodes or self.source.has_refused_masks)
         return "nonfinite=skip-tensor" if is_default else self.options.guards
@@ -221,7 +218,7 @@ class Session:
         return shown
 
     def is_removed(self) -> bool:
-        """Whether the daemon reports that no run has this name. A read would then register the model again."""
+        """Whether the daemon reports that no run has this name. Reading the EMA would then recreate the run."""
         with contextlib.suppress(Error):
             return self.show() is None
         return False
@@ -251,7 +248,7 @@ class Session:
     def join(self, resume: str, updates: int) -> None:
         """Registers for the existing run without changing it, or creates a run. All ranks must call it.
 
-        If the run does not match the script, the mismatch is stored in the record.
+        If the run's tensors or profiles differ from the script's, `record.mismatch` says how.
         """
         with self.locking_name():
             self._close_trainer()
@@ -377,7 +374,7 @@ class Session:
         return {**weights, **{name: _to_cpu_as(weights[name], dtypes[name]) for name in cast}}
 
     def registration(self, weights: Tensors) -> dict[str, Any]:
-        """Returns the arguments of Client.trainer that describe the tensors, including the schedule's marks."""
+        """Returns the arguments of Client.trainer that describe the tensors, including the `@marked` ones."""
         found, marked = self.source.registration(), self.record.schedule.marked
         if marked:
             shapes = self.source.shapes()
@@ -476,7 +473,7 @@ class Session:
         self.topology.registered(self.registered(), self.client.timeout)
 
     def _go_back(self, step: int, first_step: Any) -> None:
-        # Keep the shard layout attribute of the newest version. The other nodes' versions have it until the next step.
+        # Keep the newest version's shard layout attribute, to match the other nodes' versions until the next step.
         with self.client.view(self.name, tensors=[], part=True) as newest:
             attributes = {**self.attributes, **self.source.attributes(), MARK: newest.attributes.get(MARK)}
         self.registered().set_attributes(attributes)
@@ -558,5 +555,5 @@ def _to_cpu_as(value: Any, dtype: torch.dtype) -> Any:
 
 
 def names_in(rows: Iterable[Mapping[str, Any]]) -> set[str]:
-    """Returns the names of the unsharded tensors to which the rows of a daemon's tensor list belong."""
+    """Returns the tensor names in the daemon's tensor list `rows`. A shard counts under its whole tensor's name."""
     return {box_of(row["name"], tuple(row["shape"])).tensor for row in rows}

@@ -38,7 +38,7 @@ from .topology import Replicated, Sharded, Topology
 
 @dataclasses.dataclass(frozen=True)
 class Setup:
-    """Describes how the third-party EMA class behaves that an adapter replaces."""
+    """An adapter's settings, which describe the behavior of the third-party EMA class that it replaces."""
 
     schedule: Schedule
     style: ShadowStyle = dataclasses.field(default_factory=ShadowStyle)
@@ -108,7 +108,7 @@ def open_session(source: WeightSource, options: Options, setup: Setup) -> Sessio
 def _refuse_single_stage(source: ModuleSource, options: Options) -> None:
     """Raises if the model is one stage of a DeepSpeed pipeline.
 
-    The stages would compete for the name as separate jobs.
+    Each stage would otherwise count as a separate job, and they would compete for the run's name.
     """
     is_taken_as_whole = not source.is_pipeline and options.group is None and is_distributed()
     is_single_stage = is_taken_as_whole and is_deepspeed_stage(source.module)
@@ -144,7 +144,7 @@ def _placement(source: ModuleSource, options: Options, setup: Setup, daemon: Dae
         return None
     placement = source.placement
     with contextlib.suppress(Error):  # The registration will raise the same error later.
-        # Detect a run of an earlier release, which registered replicas of an unsplit model under their module names.
+        # Detect a stored run with module tensor names instead of placement keys, as earlier releases registered them.
         known, keys = set(daemon()[1]), {part.key for parts in placement.values() for part in parts}
         is_older = bool(known) and known <= placement.keys() and not keys <= known
     per_rank: list[Any] = [None] * world
@@ -165,7 +165,7 @@ def _split(source: WeightSource, setup: Setup) -> Split | None:
 def _is_sharded(source: ModuleSource, options: Options, split: Split | None, placement: Placement | None) -> bool:
     """Whether the ranks hold different shards or pipeline stages of one model.
 
-    Megatron's stages count only if they have a placement.
+    Megatron's stages count only if `placement` says where their tensors are in the whole model.
     """
     if placement is not None:
         return True

@@ -43,7 +43,7 @@ _log = logging.getLogger("emad")
 
 @dataclass(frozen=True)
 class ShadowStyle:
-    """Describes how the class that an adapter replaces treats its copy of the model."""
+    """Describes how a third-party EMA class treats its copy of the model, so that the adapter can do the same."""
 
     prepare: Callable[[torch.nn.Module], torch.nn.Module] = lambda module: module
     keeps_buffers: bool = True
@@ -61,7 +61,7 @@ class ShadowModel:
         self, session: Session, pusher: Pusher, resumer: Resumer, reader: Reader, style: ShadowStyle,
         modes: TrainedModes, wake: Wake,
     ) -> None:  # fmt: skip
-        """The copy calls `wake` before each read of its tensors."""
+        """`wake` is the hook that the averaged copy calls before each read of its tensors."""
         self._session, self._source, self._resumer, self._reader, self._style = (
             session,
             session.source,
@@ -134,7 +134,7 @@ class ShadowModel:
     def refresh(self) -> torch.nn.Module:
         """Refreshes and returns the copy.
 
-        If its layers were replaced, as by fuse(), they stay until the next update.
+        If the user has replaced its layers, as with fuse(), it is returned unchanged until the next update.
         """
         mirror, is_pending = self.mirror, self._session.record.is_undecided
         with mirror.at_work():
@@ -191,7 +191,7 @@ class ShadowModel:
                     self._resumer.give_back()
 
     def sync(self, is_update: bool = False) -> None:
-        """Applies the user's writes to the copy to the EMA.
+        """Updates the EMA with whatever the user has written into the averaged copy.
 
         `is_update` means that an update follows, which may overwrite the buffers anyway.
         """
@@ -262,14 +262,14 @@ class ShadowModel:
         with modes.training():
             source.carry(following, module)
         modes.unround()
-        # Watch all buffers of these layers. BatchNorm's running statistics change without a new tensor version, but
-        # num_batches_tracked gets one.
+        # Watch all buffers of layers with an unaveraged buffer. BatchNorm changes its running statistics without
+        # incrementing their `_version`, but that of num_batches_tracked reveals the change.
         tables = {id(place.table) for place in following if place.is_buffer}
         self._watched = [*following, *(place for place in source.all if id(place.table) in tables)]
         self._marks = marks_of(self._watched)
 
     def _beyond_switches(self, written: list[Place]) -> list[Place]:
-        """Filters out the writes that the copy's layers made in train() or eval(). Those must not become the EMA."""
+        """Returns `written` without the tensors that only train() or eval() has changed, as by a LoRA merge."""
         module = self.mirror.module
         may_be_by_layers = written and self._modes.may_write
         if not may_be_by_layers or module is None:
@@ -312,8 +312,8 @@ class ShadowModel:
     def _values(self, written: list[Place]) -> Tensors:
         """Returns the EMA with the user's writes applied.
 
-        Where the copy only holds a rounded value, the daemon's is kept, so that the EMA of a bfloat16 model keeps its
-        float32 precision.
+        A tensor of the copy that is only a rounded form of the daemon's is taken from the daemon, so that the EMA of a
+        bfloat16 model keeps its float32 precision.
         """
         mirror, source = self.mirror, self._source
         is_whole = self.is_current and not mirror.is_converted() and not mirror.is_other()

@@ -38,12 +38,9 @@ class ShadowAccess:
     ) -> None:  # fmt: skip
         self._session, self._pusher, self.turns, self._missing_update = session, pusher, turns, missing
         self._failed_read = -1  # The update count at the last failed refresh.
-        self._last_read = -1, -1  # The generation and the update count at the last successful access.
+        self._last_read = -1, -1  # Record.generation and the update count at the last successful read.
         self.wake: Wake = functools.partial(_wake, weakref.ref(self))
-        """The shadow model calls this before it is read.
-
-        It holds a weak reference, so it does not keep the engine alive.
-        """
+        """The hook that the shadow model calls before it is read. It does not keep the engine alive."""
         self.shadow = make(self.wake)
 
     @property
@@ -136,10 +133,10 @@ class ShadowAccess:
 
     @entry
     def _asked(self, read: Callable[[], torch.nn.Module], is_kept: bool = False) -> torch.nn.Module:
-        """Calls `read`, and raises if the EMA cannot be read.
+        """Calls `read` to refresh the shadow model, and raises if that fails.
 
-        If training reads the EMA at every step, as a teacher, a failure only warns and returns the stale module. The
-        same holds with `is_kept`, which means that the user already has a reference to the module.
+        A failure only warns and returns the stale module if training reads it at every step, as a teacher, or if
+        `is_kept` says that the user already has a reference to it.
         """
         record, module = self._session.record, self.shadow.mirror.module
         is_teacher = self._last_read in ((record.generation, record.count.updates - back) for back in (0, 1))

@@ -1,7 +1,4 @@
-"""The weight source for the EMA of a sharded module.
-
-Each rank pushes its own boxes (rectangular slices) of the tensors.
-"""
+"""The weight source for a sharded module. Each rank pushes its own boxes (rectangular slices) of the tensors."""
 
 from __future__ import annotations
 
@@ -57,7 +54,7 @@ from .unaveraged import carry_extra_state, following
 
 
 class _OwnBoxes(dict[str, Any]):
-    """This rank's own shards, used in place of a view from the daemon, which has those of all ranks on the node."""
+    """This rank's own shards. They stand in for a view from the daemon, which would have the whole node's shards."""
 
 
 class ShardedSource(WeightSource):
@@ -153,8 +150,8 @@ class ShardedSource(WeightSource):
 
         def take(view: Tensors) -> None:
             nonlocal scattered
-            # A rank's rows of a tensor differ from its range of the flat parameter, so they must be gathered from all
-            # ranks.
+            # The state dict needs this rank's rows of each tensor, but the rank holds a range of a flat parameter, so
+            # gather the tensor from all ranks.
             if isinstance(view, _OwnBoxes) and plan.has_ranges:
                 ranges = (name for name in parts_of(view) if name in held and held[name].is_flat)
                 scattered = plan.named_by_any([name for name in ranges if 0 not in held[name].shape])
@@ -264,7 +261,7 @@ class ShardedSource(WeightSource):
         fill_sharded(shadow, view, self._plan.placement)
 
     def _lacking(self) -> dict[str, Any]:
-        """Returns the attribute ``emad.lacks``.
+        """Returns the attribute ``emad.lacks``, which describes the state_dict entries that the daemon does not have.
 
         It ignores a Megatron model's extra state, which is saved separately.
         """

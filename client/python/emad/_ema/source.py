@@ -26,10 +26,7 @@ from .unaveraged import Carrier, following
 
 Tensors = Mapping[str, Any]
 Read = Callable[[Callable[[Tensors], None]], object]
-"""A function that calls its argument with the EMA's tensors, by the daemon's names.
-
-They are valid only in that call.
-"""
+"""A function that calls a callback with the EMA's tensors, by canonical names. They are valid only during that call."""
 
 
 class WeightSource(abc.ABC):
@@ -41,7 +38,7 @@ class WeightSource(abc.ABC):
     """
 
     module: torch.nn.Module | None = None
-    """The model without its wrappers, if the EMA is one of a module."""
+    """The model without its wrappers, or None for an EMA of a list of parameters."""
     is_flat = False
     """Whether the model has flat shards, as with FSDP and ZeRO-3. Such a model cannot be copied to hold the EMA."""
     infinite: Collection[str] = ()
@@ -147,7 +144,7 @@ class WeightSource(abc.ABC):
         return self.selection().rules
 
     def dropped_by(self, specification: str, marked: Collection[str]) -> set[str]:
-        """Returns the tensors that a profile does not store, by the names that per-tensor rules are matched against."""
+        """Returns the tensors that a profile does not store, named as in the schedule's per-tensor rules."""
         marked = {*marked, *self.selection().marked}
         return {name for name, *kind in self._kinds() if drops(specification, name, name in marked, *kind)}
 
@@ -167,9 +164,9 @@ class WeightSource(abc.ABC):
         return all_parameters(target, self.places)
 
     def adopt(self, names_at_daemon: Callable[[], Collection[str] | None]) -> None:
-        """Chooses the tensors to match the stored run.
+        """Chooses the tensors to average so that they match those of the stored run.
 
-        `names_at_daemon` returns its tensor names, or None without a run.
+        `names_at_daemon` returns that run's tensor names, or None if there is no run.
         """
 
     def check_adaptable(self, shapes: Mapping[str, tuple[int, ...]]) -> None:
@@ -181,8 +178,8 @@ class WeightSource(abc.ABC):
     def follow(self, target: Any) -> Callable[[], None] | None:
         """Checks whether the target still has the registered tensors in the same locations.
 
-        Returns None if so, and otherwise a function that switches to the new ones. Call it only while no copy is
-        running.
+        Returns None if so, and otherwise a function that switches to the target's tensors. That function must not be
+        called during a background copy.
         """
         return None
 
@@ -227,10 +224,7 @@ class WeightSource(abc.ABC):
         return ManifestError(f"tensor '{name}' of '{self.name}' is no longer in the model: {self.advice()}")
 
     def completing(self, path: Any, tied_once: bool) -> AbstractContextManager[Any]:
-        """Yields the path to export the EMA to.
-
-        On exit, `path` also has the unaveraged tensors that the model needs.
-        """
+        """Yields a path for the daemon's export. On exit, `path` has that export plus the unaveraged tensors."""
         return nullcontext(path)
 
     def as_saved(self, state: Any) -> Any:
@@ -262,13 +256,12 @@ class WeightSource(abc.ABC):
     def needed(self) -> dict[str, list[str]]:
         """Returns the tensors that a loaded state must have.
 
-        Each canonical name maps to the names that per-tensor rules are matched against.
+        Each canonical name maps to that tensor's names in the schedule's per-tensor rules.
         """
         return {}
 
     def values_in(self, state: Tensors, needed: Collection[str], is_as_saved: bool) -> dict[str, Any]:
-        """Returns the tensors of a user's state by canonical names, as the model would load them, in the state's
-        precision.
+        """Returns a state's tensors as the model would load them, by canonical names and in the state's precision.
 
         A tensor in `needed` is returned only if the state supplies it. `is_as_saved` means that the state is in the
         format of the model's own state_dict(), not that of state_of(). Raises ManifestError if the state does not fit.

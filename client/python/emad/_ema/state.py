@@ -23,8 +23,9 @@ from .._warn import UsageWarning, warn
 KEY = "emad"
 
 LOADS_ONLY_TENSORS = torch.__version__.startswith("2.3.")
-"""Whether torch.distributed.checkpoint.load() leaves the numbers and strings of a plain dict as they were."""
-# The `_metadata` key of a fingerprint of the tensors, which reveals that they were loaded in place.
+"""Whether torch.distributed.checkpoint.load() fills only the tensors of a plain dict, and no numbers or strings."""
+# Under this `_metadata` key a state dict has a fingerprint of its tensors. If that no longer matches, something was
+# loaded into them in place.
 _TEMPLATE = "emad.template"
 
 Values = Mapping[str, Any]
@@ -35,13 +36,13 @@ class Count(NamedTuple):
 
     updates: int = 0
     extra: int = 0
-    """The additional steps from updates with integer weights. An update of weight n adds n - 1."""
+    """The part of `updates` that is due to integer `weight` arguments. An update with weight=n adds n - 1."""
     weight: float = 0.0
-    """The sum of the `weight` arguments of the updates since the model was last copied."""
+    """The sum of update()'s `weight` arguments since the model's weights were last pushed."""
     is_weighted: bool = False
-    """Whether an update since the last copy had a non-integer weight."""
+    """Whether an update since the last push had a non-integer `weight` argument."""
     uncounted: int = 0
-    """The number of updates that the schedule does not count, because the script has reset it."""
+    """The number of updates that the schedule does not count, because the script has reset the schedule."""
 
 
 @dataclass(frozen=True)
@@ -50,7 +51,7 @@ class Header:
 
     count: Count
     step: int
-    """The update that the values belong to."""
+    """The last update that the saved tensors include. With every > 1 it may be less than `count.updates`."""
     every: int | None
     """The interval between copies of the weights, or None while every="auto" has not chosen one."""
     profile: str
@@ -155,7 +156,7 @@ def unlist(values: Any, others: Mapping[str, Any], prefixes: tuple[str, ...]) ->
 
 
 def with_unlisted(state: State) -> State:
-    """Returns the state with the tensors put back that unlist() has moved, if its `_metadata` still has them."""
+    """Undoes unlist(): moves the tensors from the state's `_metadata` back into its profiles."""
     moved = unlisted_in(state.values)
     if not moved["values"]:
         return state
@@ -164,9 +165,9 @@ def with_unlisted(state: State) -> State:
 
 
 def store(layout: MutableMapping[str, Any], carrier: Any, state: State, tensors: Iterable[Any]) -> None:
-    """Adds emad's extras to a state dict whose readers ignore unknown keys.
+    """Adds the result of extras_of() to `layout`, a state dict whose readers ignore unknown keys.
 
-    With a single profile they go into the `_metadata` of the OrderedDict `carrier` instead of a key.
+    With a single profile it goes into the `_metadata` of the OrderedDict `carrier` instead of a key.
     """
     if LOADS_ONLY_TENSORS:
         tensors = list(tensors)

@@ -30,10 +30,7 @@ class Topology:
     plan: Plan | None = None
     """For a sharded model, which rank has which shard."""
     further: Collection[str] = ()
-    """The names of helper tensors that are not the model's.
-
-    With several nodes, the step numbers are averaged in one.
-    """
+    """The names of averaged tensors that are not the model's. With several nodes, one such tensor tracks the steps."""
     replicas: Copies | None = None
     check = ReplicaCheck()
     rank = 0
@@ -46,7 +43,7 @@ class Topology:
     follows = False
     """Whether another process pushes the weights, and this one only reads the EMA."""
     is_first = True
-    """Whether this is the first of all processes that make the EMA."""
+    """Whether this is rank 0 among the processes on all nodes that take part in this EMA."""
 
     @property
     def is_alone(self) -> bool:
@@ -87,10 +84,7 @@ class Topology:
         return max(self.gather("every", mine))
 
     def first_step(self, mine: FirstStep) -> FirstStep:
-        """Returns the memory of the first training step, as this rank reports it to the daemon.
-
-        This is a collective.
-        """
+        """Returns the memory that the first training step allocates, to report to the daemon. This is a collective."""
         return mine
 
     def registered(self, trainer: EngineTrainer, timeout: float) -> None:
@@ -163,10 +157,7 @@ class Sharded(Topology):
         return result
 
     def first_step(self, mine: FirstStep) -> FirstStep:
-        """Returns the mean over the node's ranks.
-
-        The daemon assumes that all need the same, but pipeline stages differ.
-        """
+        """Returns the mean memory of the node's ranks. Pipeline stages differ, but the daemon assumes equal ranks."""
         node = self.plan.attributes[MARK]["node"]
         here = [other for its_node, other in self.gather("the first step", (node, mine)) if its_node == node]
         return FirstStep(*(sum(parts) // len(here) for parts in zip(*here)))

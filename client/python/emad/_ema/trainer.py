@@ -129,7 +129,7 @@ class EngineTrainer(Trainer):
         self.report = self.info().report
 
     def fence_before_steps(self, copier: Copier) -> list[Callable[[], None]]:
-        """Makes every optimizer of these weights wait for their copy before a step. Returns the hooks' removers."""
+        """Makes each optimizer of these weights wait for the copy before it steps. Returns functions that undo this."""
         return self._fence_before_steps(copier)
 
     def join_ballot(self, ballot: int) -> None:
@@ -210,7 +210,7 @@ class EngineTrainer(Trainer):
             self._background.push(step, tensors, may_wait)
 
     def warn_of_news(self) -> None:
-        """Warns of any new warning from the daemon, and of newly refused updates."""
+        """Forwards any new warning from the daemon, and warns of newly refused updates."""
         self._tell_warning()
         self._tell_refusals()
 

@@ -53,8 +53,8 @@ def in_turn(method: Method) -> Method:
                 result = method(self, *arguments, **options)
                 del callers[depth:]
             except BaseException:
-                # This is not a finally block, because Ctrl-C could interrupt that too, or keep a with block from
-                # exiting.
+                # Clean up both here and above, because Ctrl-C could interrupt a finally block. Also restore the flags
+                # of any with block that Ctrl-C has kept from exiting.
                 del callers[depth:]
                 self.shadow.mirror.is_at_work = is_at_work
                 torch.set_grad_enabled(has_grad)

@@ -44,7 +44,7 @@ _MODULE_ATTRIBUTES = frozenset(vars(torch.nn.Module()))
 
 @dataclass(frozen=True)
 class Choice:
-    """The exceptions to the rule that exactly the readable tensors are registered. All names are canonical."""
+    """Exceptions to the default, which registers all tensors except quantized ones. All names are canonical."""
 
     left_out: frozenset[str] = frozenset()
     """Tensors that are not sent to the daemon. State dicts get the model's values for them."""
@@ -116,10 +116,7 @@ def following(places: Iterable[Place], averaged: Collection[str]) -> list[Place]
 
 
 def marks_of(places: Iterable[Place]) -> list[tuple[int, int]]:
-    """Returns the id and version of each tensor.
-
-    They change if it is replaced, or written other than through `.data`.
-    """
+    """Returns each tensor's id and `_version`, which reveal a replacement or any write except through `.data`."""
     tensors = (tensor for tensor in map(Place.found, places) if tensor is not None)
     return [(id(tensor), 0 if tensor.is_inference() else tensor._version) for tensor in tensors]
 
@@ -180,7 +177,10 @@ def scales_in(module: torch.nn.Module, keys: Iterable[str]) -> dict[str, bool]:
 
 
 def pairs_of(own: Iterable[Place], target: Places) -> list[tuple[Place, Place]]:
-    """Returns (target's place, model's place) for each name in `own` under which the target has a different tensor."""
+    """Pairs each of the model's places in `own` with the target's place of that name, as (target's, model's).
+
+    Tensors that the two modules share are skipped.
+    """
     theirs = {name_of(place): place for place in target.all}
     passing = {name_of(place): place for place in target.passing}
     pairs = []
@@ -200,7 +200,7 @@ class Carrier:
     """Copies the model's unaveraged tensors into other modules."""
 
     def __init__(self) -> None:
-        # For each target layer, the versions of its quantized tensors and their sources, to avoid copying them again.
+        # For each target layer, marks_of() its quantized tensors and the model's, so that unchanged ones are skipped.
         self._copied: weakref.WeakKeyDictionary[Any, dict[str, Any]] = weakref.WeakKeyDictionary()
 
     def carry(self, model: torch.nn.Module | None, own: Sequence[Place], target: torch.nn.Module) -> None:

@@ -1,8 +1,8 @@
 """Checks during the first updates whether it is safe to copy the weights in the background.
 
 Some layers normalize their weights in forward(), and some scripts clip them. So the first updates copy the weights
-synchronously, and this module checks whether they have changed by the time a background copy would have had to end: at
-the next optimizer step, or at the script's own fence().
+synchronously, and this module checks whether anything changes them before the next optimizer step or fence(), while a
+background copy could still be reading them.
 """
 
 from __future__ import annotations
@@ -90,7 +90,7 @@ class WriteCheck:
         self._steps_left -= self._compare()
 
     def fence(self) -> None:
-        """Compares the weights before emad itself overwrites them, as in a swap.
+        """Checks the weights for writes before emad itself overwrites them, as in a swap.
 
         This does not count as a checked step, because the forward pass may still follow. A swap in another thread is
         ignored: it usually concerns another model, and it restores the weights exactly.

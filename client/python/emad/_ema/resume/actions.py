@@ -31,7 +31,7 @@ class Actions:
         self.is_shard_lost = False
 
     def join(self, resume: str) -> None:
-        """Registers for the stored run without changing it, or creates one. A mismatch is stored in the record."""
+        """Registers for the stored run without changing it, or creates one. Differences set `record.mismatch`."""
         session, options, topology = self._session, self._session.options, self._session.topology
         replaces = options.resume in ("never", "anew")
         try:
@@ -62,7 +62,7 @@ class Actions:
             self.is_created = True
         is_resumed = decision.updates > 0 and not self.is_created
         session.commit(count=Count(decision.updates, uncounted=self.uncounted() if is_resumed else 0))
-        # With archived runs the job stays undecided, because a checkpoint may belong to one of them.
+        # If the name has archived runs, stay PENDING, because the script may load a checkpoint from one of them.
         if self.is_created and not has_archive:
             session.commit(phase=Phase.FRESH, ids=self._ids(is_new=True))
 
@@ -84,7 +84,7 @@ class Actions:
             self._rejoin()
 
     def prepare(self, facts: Facts, decision: Decision) -> bool:
-        """Applies an action that is followed by another decision. Returns whether it succeeded."""
+        """Applies a preparatory action, after which the caller must decide again. Returns whether it succeeded."""
         session = self._session
         if decision.action is Action.BRING_BACK:
             return self._bring_back(facts.archived[decision.run].id)
@@ -95,14 +95,14 @@ class Actions:
         elif facts.loaded is not None:
             self._roll_back(decision.step, "aside")
         else:
-            # Change the profiles before the rollback is decided, because that leaves fewer versions to roll back to.
+            # Switch to the script's profiles first. That leaves fewer versions, so the rollback is decided again.
             self._take_schedules(is_new=False)
         return True
 
     def conclude(self, facts: Facts, decision: Decision, state: Incoming | None, start: Tensors) -> list[str]:
         """Applies the final decision and opens the run. `start` has the initial values in case a new run starts.
 
-        Returns the profiles for which no exact values were found.
+        Returns the profiles that neither the loaded state nor a stored version of its step could supply.
         """
         session, action, inexact = self._session, decision.action, []
         count, is_new = Count(decision.updates), action is Action.START_NEW or facts.current.is_created
@@ -155,7 +155,7 @@ class Actions:
         return None
 
     def _count_from(self, facts: Facts, is_registered_with_it: bool) -> None:
-        """Makes the schedules of a new run continue from the script's count, instead of starting their warm-up."""
+        """Starts a new run's schedules at the script's update count, so that they do not repeat their warm-up."""
         session, count = self._session, facts.updates if facts.assigned is None else facts.assigned
         has_key = is_registered_with_it and session.record.schedule.takes_updates
         counted = {session.options.profile} if has_key else set()
@@ -189,7 +189,7 @@ class Actions:
             return Count(decision.updates or self._session.registered().last_step)
         if decision.action is Action.ROLL_BACK and decision.step != facts.current.step:
             self._roll_back(decision.step, "aside")
-        elif decision.reason is Reason.UNKNOWN_WEIGHTS:  # The guess may be wrong, so archive a copy of the run first.
+        elif decision.reason is Reason.UNKNOWN_WEIGHTS:  # Resuming is only a guess, so first archive a copy of the run.
             try:
                 self._roll_back(facts.current.step, "archive")
             except ArgumentError:  # Older daemons cannot archive a copy.
@@ -197,7 +197,7 @@ class Actions:
         return Count(decision.updates)
 
     def _restore(self, facts: Facts, decision: Decision, state: Incoming) -> list[str]:
-        """Loads the state into all profiles of the current run or of a new one. Returns the profiles that it lacked."""
+        """Loads the state into all profiles of the current run or of a new one. Returns the profiles it lacks."""
         session, main, header = self._session, self._session.options.profile, state.header
         step = self._pusher.step_of(decision.updates) if header is None else header.step
         counters = {} if header is None else header.counters
@@ -215,7 +215,7 @@ class Actions:
         lineage = None if header is None else header.lineage
         if is_same_run and session.record.mismatch == "profiles":
             if step < facts.current.step:
-                # Roll back with the stored profiles first, so that the later steps are archived with those.
+                # Roll back first, so that the abandoned steps are archived with the stored run's profiles.
                 with contextlib.suppress(ArgumentError):
                     stored = session.profiles_at_daemon()
                     session.register(session.source.named(), step, "must", "restore", stored, lineage)
@@ -223,7 +223,7 @@ class Actions:
         if is_same_run:
             seeds_all_profiles = facts.replaces or not missing
             if lineage is None and seeds_all_profiles:
-                lineage = ""  # With a lineage, even an empty one, the daemon waits until every profile has been loaded.
+                lineage = ""  # Any lineage but None makes the daemon wait until every profile has been loaded.
             try:
                 session.register(session.source.named(), step, "must", "restore", None, lineage)
             except ArgumentError:  # The earliest daemons do not support rewind="restore".
@@ -279,6 +279,6 @@ def _seed_of(values: Tensors, counter: Sequence[float] | None, step: int, calls:
 def _first_seed(profile: str, values: Tensors, step: int) -> Seed:
     """Returns the initial state of a profile that starts at `step`.
 
-    A post-hoc profile gets an update count of 1, from which post-hoc reconstruction detects the late start and warns.
+    A post-hoc profile gets an update count of 1, so that reconstruction can detect its late start and warn.
     """
     return Seed(values, 1, step) if step and profile.startswith("posthoc-") else Seed(values, step)

@@ -22,7 +22,7 @@ Resume = Literal["auto", "must", "adapt", "never", "anew"]
 Rewind = Literal["refuse", "continue", "back", "aside", "restore"]
 
 Occasion = Literal["construction", "peek", "use"]
-"""When a decision is made. A "peek" is a read that may be the first half of a load.
+"""What triggers a decision. A "peek" is a read of the EMA that may only be the first half of a load.
 
 Examples are `ema.ema.load_state_dict()`, and the state_dict() that a distributed checkpoint is loaded into.
 """
@@ -58,9 +58,9 @@ class Run:
     lineage: Literal["same", "related", "other"] = "other"
     """How the run ids in a loaded state relate to this run. "related" means another branch of the same original run."""
     values: Literal["same", "rounded", "other"] = "other"
-    """Whether a loaded state equals the run's newest values in its own precision, or only "rounded" to 16 bits."""
+    """How a loaded state compares with the run's newest values. "rounded" means equal after rounding to 16 bits."""
     has_gaps: bool = False
-    """Whether some steps were not copied, so that the daemon may fail to recognize weights of this run."""
+    """Whether some steps' weights were never pushed, so that the daemon has no checksum to recognize them by."""
     shared: int | None = None
     """The last step that the run has in common with a loaded state, or None if they share no branch."""
     resembles: bool = False
@@ -77,14 +77,14 @@ class Loaded:
     updates: int | None
     """The state's update count, or None if it has none, as with timm."""
     step: int | None
-    """The update that the values belong to. With every=4 it may be less than `updates`."""
+    """The last update that the state's tensors include. With every=4 it may be less than `updates`."""
     has_header: bool = False
     """Whether the state has emad's header, and thus all profiles in full precision."""
     has_ids: bool = False
     is_narrow: bool = False
-    """Whether this rank's values have 16 bits although the EMA has more. This only affects the message."""
+    """Whether this rank's loaded tensors are 16-bit although the EMA is more precise. This only affects messages."""
     has_other_name: bool = False
-    """Whether the state's header has another run name than this job uses."""
+    """Whether the state was saved under a run name other than this job's."""
 
 
 @dataclass(frozen=True)
@@ -120,15 +120,14 @@ class Facts:
     """Whether the weights seem to have been rounded to 16 bits by a checkpoint."""
     is_shard_lost: bool = False
     is_loaded_late: bool = False
-    """Whether the script has loaded weights and a used optimizer after construction.
+    """Whether the script has loaded weights after construction, along with an optimizer that has made steps.
 
     A new run starts from those weights.
     """
     may_load_weights: bool = False
     """Whether some weights are unchanged since construction, so the script may still load them after the EMA state."""
     is_rerun: bool = False
-    """Whether an earlier EMA in this process has trained under the name, and no weights were loaded since construction.
-    """
+    """Whether an earlier EMA in this process has trained under the name, and this one has seen no weights loaded."""
     is_archiving: bool = True
     """Whether the daemon has a state directory to archive runs in. Like `is_rerun`, this only affects messages."""
 
@@ -149,7 +148,7 @@ class Facts:
 class Action(Enum):
     """The action to take on the stored run.
 
-    ADAPT, BRING_BACK, and ROLL_BACK for a loaded state change the facts, so another decision follows them.
+    Another decision follows ADAPT and BRING_BACK, which only prepare the run, and ROLL_BACK with a loaded state.
     """
 
     WAIT = auto()  # Change nothing yet. Reads return the stored run.
@@ -212,7 +211,7 @@ class Decision:
     def may_be_of_run(self) -> bool:
         """Whether a new EMA starts although the weights may belong to a stored run.
 
-        A read then returns the raw weights.
+        Reading the EMA then returns the model's weights instead of that run's average.
         """
         reasons = Reason.SIMILAR_WEIGHTS, Reason.UNKNOWN_WEIGHTS, Reason.FRESH_OPTIMIZER
         return self.action in (Action.START_NEW, Action.WAIT_NEW) and self.reason in reasons
@@ -243,14 +242,14 @@ def is_private(facts: Facts, decision: Decision) -> bool:
 
 
 def is_import(facts: Facts, decision: Decision) -> bool:
-    """Whether the loaded state is the EMA of an unrelated run that was saved under another name."""
+    """Whether the loaded state was saved under another name and is unrelated to the current run."""
     is_unrelated = facts.current.lineage == "other" and not facts.current.resembles
     has_other_name = facts.loaded is not None and facts.loaded.has_other_name
     return decision.reason is Reason.OTHER_STATE and is_unrelated and has_other_name
 
 
 def is_identified(facts: Facts) -> bool:
-    """Whether the job's run is identified well enough that checking other candidate weights is unnecessary."""
+    """Whether the weights or the loaded state identify a stored run, so that no other weights need comparing."""
     if facts.loaded is None:
         return has_weights_after(facts.runs, 0)
     return any(_evidence(run, facts, facts.loaded) >= _Evidence.WEIGHTS for run in facts.runs)
@@ -272,7 +271,7 @@ def _has_weights(run: Run) -> bool:
 
 
 def _is_proven(facts: Facts, decision: Decision) -> bool:
-    """Whether the run continues only because the model has its latest weights."""
+    """Whether the decision is to continue because the model's weights match the run's newest checksum."""
     is_newest = facts.current.match is Match.NEWEST and facts.current.step > 0
     return is_newest and decision.action is Action.CONTINUE and not (facts.is_asked or decision.is_guess)
 
@@ -296,10 +295,7 @@ def _at_construction(facts: Facts) -> Decision:
 
 
 def _for_peek(facts: Facts, decision: Decision) -> Decision:
-    """Limits a decision for an early read to what the checksums prove or the script has asked for.
-
-    Otherwise it waits.
-    """
+    """Returns `decision` if checksums prove it or the script has asked for a rewind, and otherwise a wait."""
     is_exact_rollback = decision.action is Action.ROLL_BACK and not decision.is_guess
     is_rewind = decision.reason is Reason.ASKED and facts.rewind != "refuse"
     is_certain = is_exact_rollback or is_rewind or decision.action is Action.BRING_BACK or _is_proven(facts, decision)
@@ -350,7 +346,7 @@ def _reason_without_run(facts: Facts) -> Reason:
 def _is_resumed_by(run: Run, facts: Facts) -> bool:
     """Whether the weights show that training continues this run.
 
-    Earlier weights with a fresh optimizer do not: they start a fine-tuning run.
+    Weights of an earlier step with a fresh optimizer do not count, because they start a fine-tuning run.
     """
     return run.match is Match.NEWEST and run.match_step > 0 or run.match is Match.EARLIER and facts.optimizer != "fresh"
 
@@ -404,7 +400,7 @@ def _guess(facts: Facts, count: int) -> Decision:
 
 
 def _is_before_next_copy(run: Run, facts: Facts, steps: int) -> bool:
-    """Whether the previous job could have reached step `steps` without copying the weights again."""
+    """Whether the previous job could have reached step `steps` before its next push of the weights was due."""
     every = EVERY_MAX if facts.is_every_auto and run.has_gaps else facts.every
     return run.step <= steps < run.step + every
 
@@ -417,7 +413,7 @@ class _Evidence(int, Enum):
     """How strong the evidence is that a loaded state belongs to a run, from weakest to strongest."""
 
     NONE = 0
-    BEHIND = 1  # Nothing contradicts it, but the run has not reached the state's step.
+    BEHIND = 1  # The state may be from this run, but the run has not reached the state's step.
     POSSIBLE = 2
     RELATED = 3
     WEIGHTS = 4
@@ -440,7 +436,7 @@ def _kinship(run: Run, facts: Facts, loaded: Loaded) -> tuple[_Evidence, int]:
 def _for_state(facts: Facts, loaded: Loaded) -> Decision:
     run = facts.current
     count = loaded.updates if loaded.updates is not None else facts.updates
-    # With resume="never", a state without a count must not inherit the stored run's count.
+    # With resume="never", a state without an update count must not inherit the stored run's.
     must_not_inherit = loaded.updates is None and facts.replaces
     if loaded.step == 0 or must_not_inherit:
         return Decision(Action.START_NEW, Reason.OTHER_STATE if run.step else Reason.NO_RUN, count)
@@ -485,14 +481,14 @@ def _evidence(run: Run, facts: Facts, loaded: Loaded) -> _Evidence:
     if run.lineage == "related":
         return _Evidence.RELATED
     if not loaded.has_header and 0 < (loaded.step or 0) < run.step:
-        # If several steps had equal weights, the daemon reports the last. So the weights may also match the state's
-        # step.
+        # If several steps had equal weights, the daemon reports only the last. So weights that match a later step may
+        # also be those of the state's step.
         if has_weights_after([run], loaded.updates or 0):
             return _Evidence.RELATED
         may_match_later = facts.may_load_weights and run.resembles and facts.mismatch == "none"
         if may_match_later:
             return _Evidence.POSSIBLE
-    # A state without a count at the start of training is just initial values, as after timm's set().
+    # A state without an update count at the start of training is just initial values, as after timm's set().
     is_start = loaded.updates is None and (facts.optimizer == "fresh" or run.match is Match.INITIAL)
     is_ruled_out = loaded.has_ids or run.step == 0 or is_start or not run.resembles
     if is_ruled_out:
@@ -500,8 +496,8 @@ def _evidence(run: Run, facts: Facts, loaded: Loaded) -> _Evidence:
     step = facts.optimizer_steps if loaded.step is None else loaded.step
     if step is not None and run.step < step:
         return _Evidence.BEHIND
-    # If the daemon must have a checksum for the state's step, the missing match rules this run out. Steps can lack one
-    # because of every=, every="auto", a policy that skips updates, or an outage.
+    # The weights did not match. That rules this run out only if the daemon surely has a checksum for the state's step.
+    # Steps can lack one because of every=, every="auto", a policy that skips updates, or an outage.
     is_copied = not run.has_gaps if facts.every == 1 else loaded.updates is not None and loaded.updates == loaded.step
     is_checked = is_copied and not facts.are_weights_rounded and run.step - (step or run.step) < CHECKSUM_STEPS
     would_have_matched = is_checked and run.match is not Match.UNTRACKED and not facts.has_own_function

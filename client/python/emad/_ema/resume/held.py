@@ -1,4 +1,4 @@
-"""A copy of the EMA that the job keeps in memory until its next update, and that serves reads instead of the daemon.
+"""An in-memory copy of the EMA, which the job reads instead of the daemon's until its next update.
 
 The processes of a node share the copy, because all DDP replicas need it and one rank may save all shards.
 """
@@ -41,7 +41,7 @@ class Held(NamedTuple):
     addresses: Mapping[str, Sequence[str]]
     """For each profile, the address at which other processes can map its shared memory."""
     dtypes: Mapping[str, Dtypes]
-    """The stored dtypes of each profile. They are found at load time, as parameters may be freed before a read."""
+    """The daemon's dtypes for each profile. They are computed at load time, as the model may be freed before a read."""
     is_complete: bool = True
     """False if the state is rounded or lacks profiles, so that the daemon may have a better copy."""
 
@@ -125,10 +125,7 @@ def of_state(session: Session, state: Incoming, step: int) -> Held:
 
 
 def copied_into(spare: Tensors, state: Incoming) -> Incoming:
-    """Copies a state, reusing the `spare` tensors where they fit.
-
-    That is faster than filling newly allocated memory.
-    """
+    """Copies a state into the `spare` tensors where they fit, which is faster than filling new memory."""
     values, reused = next(iter(state.profiles.values())), {}
     for name in spare.keys() & values.keys():
         value, target = values[name], spare[name]

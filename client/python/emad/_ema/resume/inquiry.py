@@ -1,7 +1,8 @@
 """Builds the Facts for a decision from what the ranks have observed (script.py) and what the daemon stores (runs.py).
 
 Whether a collective is called depends only on values that are equal on all ranks: the options, the phase, the combined
-observation and the decision. The two exceptions, observe_job() and is_loaded_late(), spare a new run any collectives.
+observation and the decision. The exceptions are observe_job() and is_loaded_late(), which skip collectives if the name
+had no stored run.
 """
 
 from __future__ import annotations
@@ -46,12 +47,11 @@ class Inquiry:
         """The facts at construction: the options, and the step of the stored run."""
         self.first = Decision(Action.WAIT, Reason.UNDECIDED)
         """The decision that was made at construction."""
-        # Whether every rank can detect a checkpoint load. A frozen pipeline stage cannot, because it has no optimizer
-        # state.
+        # Whether every rank can detect a checkpoint load. A frozen pipeline stage has no optimizer state to show one.
         self._all_see_loads = False
 
     def decide_at_construction(self, script: Script) -> bool:
-        """Sets `first`. Returns whether the registration has created a new run under a name that has archived runs."""
+        """Makes the constructor's decision, `self.first`. Returns whether the run is new and others are archived."""
         session, topology, trainer = self._session, self._session.topology, self._session.trainer
         is_created = trainer is not None and not (trainer.resumed and trainer.version)
         may_restore = is_created and not session.is_unnamed and session.options.resume is None
@@ -62,7 +62,8 @@ class Inquiry:
         self._actions.is_created, self._all_see_loads = all(are_created), all(see_loads)
         facts = self._facts("construction", script, exchange(session, Observation(*script.optimizer())))
         step = None if trainer is None or all(are_created) else trainer.last_step
-        # Compare the weights now, while all ranks take part. Later a single rank may read the count.
+        # Compare the model's weights with the stored run's checksums now, because that is a collective. The result sets
+        # the update count, which a single rank may read later.
         is_compared = step is not None and not (self.opening.is_asked or topology.is_alone)
         if is_compared or session.record.mismatch == "profiles":
             facts = runs.survey(session, facts, None, session.source.named())
@@ -81,7 +82,8 @@ class Inquiry:
     def observe_job(self, script: Script) -> Observation:
         """Returns what the script has done on any rank.
 
-        Under a new name it skips the collective if each rank can see by itself that no checkpoint was loaded.
+        If the name had no stored run, the collective is skipped when each rank can see by itself that no checkpoint was
+        loaded.
         """
         mine = script.observe()
         is_new_name = self._session.record.phase is Phase.FRESH and script.state is None
@@ -93,7 +95,7 @@ class Inquiry:
         return exchange(self._session, mine)
 
     def is_loaded_late(self, script: Script) -> bool:
-        """Whether a checkpoint was loaded after construction, for a read under a new name.
+        """Whether the script has loaded a checkpoint since construction. Called for reads in Phase.FRESH.
 
         This is a collective only if the ranks always read together and have seen a load.
         """
@@ -115,8 +117,8 @@ class Inquiry:
         facts = runs.survey(session, known, state, weights, script.first)
         is_step_unseen = self._is_step_unseen(job)
         if job.is_rewritten and not has_weights_after(facts.runs, 0):
-            # The script wrote the weights after a step. If they match a step that this job has not reached, they were
-            # loaded.
+            # The script has overwritten the weights after an optimizer step. If they match a stored step that this job
+            # has not reached, they came from a checkpoint.
             others = runs.survey(session, known, state, script.rewritten_weights())
             if has_weights_after(others.runs, job.steps):
                 facts, weights = others, script.rewritten_weights()
@@ -140,10 +142,9 @@ class Inquiry:
         return has_16_bits(boxes_in(state.profiles[options.profile]), boxes_in(session.source.named()))
 
     def expected(self, script: Script) -> Decision:
-        """Returns the decision that a single rank assumes when it reads the count, saves or scores without the others.
+        """Returns the decision that a rank assumes when it alone reads the update count, saves or scores.
 
-        This is the constructor's decision, unless weights were loaded since. Those are assumed to match no step of the
-        run.
+        This is the constructor's decision, unless weights were loaded since. Those are assumed to match no stored step.
         """
         mine, opening = script.observe(), self.opening
         is_fresh = mine.optimizer == "fresh"
@@ -158,7 +159,7 @@ class Inquiry:
         return self.decide(Facts("peek", run, optimizer="fresh" if is_fresh else "stepped"))
 
     def surely_starts_new(self, script: Script) -> bool:
-        """Whether this rank can be sure by itself that a new run will start. Matching weights needs all ranks."""
+        """Whether this rank can tell that a new run will start, without the collective that compares checksums."""
         mine = script.observe()
         is_unchanged = not (mine.has_other_values or mine.is_optimizer_loaded)
         is_sure = self.opening.is_asked or not self.opening.current.step or is_unchanged

@@ -37,8 +37,8 @@ def incoming_of(session: Session, state: State, is_loaded: bool, is_callback: bo
     main, source = session.options.profile, session.source
     per_rank = session.topology.gather("what the state has", (state.header is not None, state.updates is not None))
     if state.header is not None and not all(has_header for has_header, _ in per_rank):
-        # A rank whose tensors were edited has lost its header. Drop it on all ranks, so that they call the same
-        # collectives.
+        # Editing a state's tensors invalidates its header. If that happened on any rank, drop the header on all, so
+        # that they call the same collectives.
         updates = state.updates if all(has_count for _, has_count in per_rank) else None
         state = dataclasses.replace(state, header=None, others={}, updates=updates)
     if source.placement:
@@ -62,7 +62,7 @@ def incoming_of(session: Session, state: State, is_loaded: bool, is_callback: bo
 
 
 def is_refused(session: Session, problems: Sequence[str]) -> bool:
-    """Returns whether PyTorch will refuse the load on this rank. Raises if it will only on another rank.
+    """Returns whether this rank has `problems` with a loaded state. Raises if only another rank has some.
 
     This is a collective: all ranks must call it.
     """
@@ -146,10 +146,7 @@ def _together(session: Session, work: Callable[[], T]) -> T:
 
 
 def _warn_lacking(name: str, lacking: Sequence[str], is_callback: bool) -> None:
-    """Raises StateError for missing tensors.
-
-    A callback only warns, because its framework has accepted the checkpoint.
-    """
+    """Raises StateError for missing tensors, or only warns in a callback, whose framework has accepted the state."""
     others = f", nor {len(lacking) - 1} other tensors" if len(lacking) > 1 else ""
     text = f"the state has no values for '{lacking[0]}' of the model{others}"
     if not is_callback:

@@ -152,7 +152,7 @@ def report(name: str, facts: Facts, decision: Decision, cause: str, archived_run
 
 
 def _is_rerun(facts: Facts, decision: Decision) -> bool:
-    """Whether the script has just constructed its EMA again, and the new object continues the previous one's run."""
+    """Whether this process has created a second EMA under the name, which continues the first one's run unasked."""
     is_supplied = facts.loaded is not None or facts.assigned is not None or facts.is_asked
     is_continued = decision.action in (Action.CONTINUE, Action.ROLL_BACK) and decision.updates > 0
     return facts.is_rerun and is_continued and not (is_supplied or decision.is_guess)

@@ -35,7 +35,7 @@ from ..session import Session
 
 PATIENCE_SECONDS = 30.0
 _POLL_SECONDS, _LEAVING_POLL_SECONDS = 0.2, 0.01
-_PAUSES = 3  # A job counts as lost only after a silence of this many times its longest pause so far.
+_PAUSES = 3  # A job counts as dead only after it was silent for this many times its longest earlier pause.
 
 _log = logging.getLogger("emad")
 
@@ -77,7 +77,7 @@ _uses: dict[tuple[int, str], Use] = {}  # The key includes the process id, becau
 _holders: weakref.WeakValueDictionary[int, Holder] = weakref.WeakValueDictionary()
 # One lock for each name that a constructor is currently taking.
 _locks: weakref.WeakValueDictionary[str | None, Any] = weakref.WeakValueDictionary()
-# Maps each replacement name to the EMA that it was reserved for.
+# Maps each name that free_name() has reserved to the object that it is reserved for.
 _promised: weakref.WeakValueDictionary[str, object] = weakref.WeakValueDictionary()
 _lock = threading.RLock()  # Guards the tables above.
 
@@ -122,7 +122,10 @@ def use_of(name: str) -> Use:
 
 @contextlib.contextmanager
 def taking_again(session: Session, waits: bool, leave: Callable[[], None], join: Callable[[], None]) -> Iterator[bool]:
-    """Yields whether the job has its name. If any rank has released it, all register again. All ranks must call it."""
+    """Takes the run's name back if any rank has released it, and yields whether the job has it.
+
+    All ranks must call it.
+    """
     topology, has_name = session.topology, True
     is_given_back = not all(topology.gather("who has the name", session.has_name))
     is_unregistered = session.record.mismatch in ("layout", "tensors")
@@ -156,7 +159,7 @@ def choose_another(session: Session) -> str:
 
 
 def await_leaving(client: Client, name: str, rank: int) -> None:
-    """Waits until the daemon has noticed that this rank has closed its registration."""
+    """Waits until the daemon sees this rank's registration as closed. Returns silently after `client.timeout`."""
     due = time.monotonic() + client.timeout
 
     def is_present() -> bool:
@@ -225,14 +228,14 @@ def free_name(client: Client, name: str, taker: object = None) -> str:
 
 
 def _ask(client: Client, name: str, users: list[dict[str, Any]]) -> None:
-    """Asks the daemon to notify the jobs that use the name that this job is waiting for it."""
+    """Has the daemon notify the name's current `users` that this job is waiting for the name."""
     for row in users:
         with contextlib.suppress(Error):  # Older daemons do not support this request.
             announce_waiting(client, name, row["rank"], PATIENCE_SECONDS)
 
 
 def _users(client: Client, name: str, rank: int, world: int) -> list[dict[str, Any]]:
-    """Returns the daemon's rows for the ranks that another process has registered and this one would replace."""
+    """Returns the daemon's rows for other processes' registrations that this rank's registration would replace."""
     # Check the list first, because show() would make the daemon load a finished run from disk.
     if not client.status()["models"] or not any(
         row["model"] == name and row["ranks_attached"] for row in client.list()["models"]
@@ -249,9 +252,7 @@ def _users(client: Client, name: str, rank: int, world: int) -> list[dict[str, A
 
 
 def _are_lost(before: list[dict[str, Any]], now: list[dict[str, Any]]) -> bool:
-    """Whether the hosts of these ranks seem to be down: their connections are open, but have been silent unusually
-    long.
-    """
+    """Whether the hosts of all ranks in `now` seem to be down: still connected, but silent for unusually long."""
     last_contact = {row["epoch"]: row.get("heard_us") for row in before}
 
     def is_silent(row: dict[str, Any]) -> bool:

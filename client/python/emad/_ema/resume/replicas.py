@@ -20,7 +20,7 @@ from .resumer import Resumer
 
 
 def _is_no_load(record: Record, pusher: Pusher, updates: int) -> bool:
-    """Whether assigning this count is part of normal training, and not of loading a checkpoint.
+    """Whether setting the update count to `updates` is part of normal training, and not of loading a checkpoint.
 
     That is so if the count skips ahead, or is assigned during an update.
     """
@@ -180,7 +180,7 @@ class Follower(Resumer):
         self._open_run()
 
     def _hold_displaced(self) -> None:
-        """Waits for rank 0's copy of an EMA that has lost its name. Rank 0 makes that copy at its own next read."""
+        """Waits for rank 0 to share the EMA's values after a later EMA took the name. It does so at its next read."""
         if self._note.phase != Phase.DISPLACED.name:
             self._follow(self._replicas.next_note(self._session.client))
         if self._note.phase == Phase.OPEN.name:  # Rank 0 has continued under a new name.
@@ -195,7 +195,7 @@ class Follower(Resumer):
     def _open_run(self, cause: str = "", is_provisional: bool = False) -> None:
         """Waits until rank 0 has opened the run.
 
-        Under a new name, rank 0 announces that only if something was loaded.
+        If the name had no stored run and nothing was loaded, rank 0 sends no further note, so its first one suffices.
         """
         if self._record.phase is Phase.DISPLACED and self._note.phase != Phase.DISPLACED.name:
             self._note = self._replicas.next_note(self._session.client)
@@ -203,7 +203,7 @@ class Follower(Resumer):
         note = self._await(lambda note: note.phase in done)
         if note.phase == Phase.OPEN.name:
             self._follow(note)
-            # Rank 0 reached the daemon again before this rank did, so add the updates since its note.
+            # After an outage, rank 0 may have reconnected first, so count the updates since its note.
             if (missed := self._pusher.calls - note.calls) > 0:
                 self._session.commit(count=Count(note.updates + missed))
         copy = self.held if is_provisional else None
@@ -212,7 +212,7 @@ class Follower(Resumer):
         self._session.commit_values(phase=Phase.OPEN, mismatch="none")
 
     def _await(self, is_wanted: Callable[[Note], bool]) -> Note:
-        """Waits for a note that satisfies `is_wanted`, from after rank 0 has made as many loads as this process."""
+        """Waits for a note that satisfies `is_wanted`, sent after rank 0 has loaded as many states as this process."""
         note, is_update = self._note, self._pusher.is_in_step or self._script.is_updated
         while note.loads < self._loads or not is_wanted(note):
             has_update_failed = is_update and note.has_failed and note.calls >= self._pusher.calls

@@ -41,7 +41,7 @@ from .undo import Undo
 
 
 class Peeked(NamedTuple):
-    """The cached decision about what reads return.
+    """The cached choice of which values a read of the EMA gets before the run is open.
 
     It is valid until the script changes the weights or the optimizer.
     """
@@ -52,7 +52,7 @@ class Peeked(NamedTuple):
     version: tuple[Run, int] | None = None
     """The stored run and the step that the weights belong to."""
     may_be_of_run: bool = False
-    """See Decision.may_be_of_run."""
+    """Whether a new EMA would start although the weights may belong to a stored run."""
 
 
 class Resumer:
@@ -67,7 +67,7 @@ class Resumer:
         self._peeked: Peeked | None = None
         self.held: held.Held | None = None
         """A copy of the EMA in this job's memory. If it is set, reads return it instead of the daemon's values."""
-        # The warning is deferred, because a read may turn out to be the first half of a load.
+        # The warning about reading the EMA before its first update. It is deferred, as the read may be part of a load.
         self.read_warning = Deferred()
         self.undo = Undo(session)
 
@@ -95,8 +95,8 @@ class Resumer:
         fits = self._record.mismatch == "none" and not actions.is_shard_lost
         may_resolve_now = is_asked_for and fits and self._record.phase is Phase.PENDING
         if may_resolve_now and session.topology.has_other_nodes:
-            # Resolving now is safe, because it replaces nothing. It saves the nodes from waiting for each other in
-            # their first update.
+            # Open the run now, so that the nodes need not wait for each other in their first update. That is safe,
+            # because nothing is replaced.
             self._resolve()
 
     def before_step(self, optimizers: Sequence[Any]) -> None:
@@ -119,7 +119,7 @@ class Resumer:
         """
         self.on_update()
         try:
-            # Under a new name there is nothing to decide, so the ranks need not wait for each other.
+            # If the name had no stored run, there is nothing to decide, so the ranks need not wait for each other.
             if self._record.phase is not Phase.FRESH:
                 self._session.topology.together(self._pusher.trouble.check_stall, "reach its daemon")
             if self._record.phase is not Phase.OPEN or self.held is not None:
@@ -159,10 +159,7 @@ class Resumer:
             self.settle("scored")
 
     def show(self) -> None:
-        """Lets other processes read the state that the job has loaded.
-
-        If the job never trains, this is undone at its end.
-        """
+        """Publishes a loaded state to other processes. The daemon undoes this if the job ends without an update."""
         session, plan = self._session, self._session.topology.plan
         is_loaded = session.is_open and (self.held is not None or self._script.state is not None)
         is_unpublished = is_loaded and self._record.phase not in (Phase.OPEN, Phase.DISPLACED)
@@ -177,9 +174,9 @@ class Resumer:
             self._open_run(is_provisional=True)
 
     def announce(self, has_failed: bool = False) -> None:
-        """Under DDP, notifies the replicas of what reads return now. Does nothing in this base class.
+        """Under DDP, sends the EMA's current status to the other replicas. Does nothing in this base class.
 
-        `has_failed` reports that a change which the current update needs has failed.
+        `has_failed` tells them that rank 0 could not prepare the current update.
         """
 
     # ---- reads ----
@@ -223,7 +220,7 @@ class Resumer:
         return starts_new
 
     def warn_if_raw(self) -> None:
-        """Prepares a warning that a read returns raw weights, which an evaluation could mistake for the stored EMA."""
+        """Defers a warning that a read gets the model's raw weights, which could be mistaken for the stored EMA."""
         is_waiting = self._record.phase is Phase.PENDING and not self._script.has_stepped
         if not (is_waiting and self._session.topology.is_first):
             return
@@ -245,7 +242,8 @@ class Resumer:
     def peek_count(self) -> None:
         """Brings the update count up to date for a read.
 
-        A single rank may read the count, so the weights are compared with the stored run only in a single-process job.
+        Only a single-process job compares its weights with the stored run here. With several ranks that is a
+        collective, and one rank may be reading the count alone.
         """
         script, opening = self._script, self._inquiry.opening
         has_own_count = script.state is not None or script.assigned is not None or script.is_updated or opening.is_asked
@@ -297,7 +295,7 @@ class Resumer:
     # ---- loads and edits ----
 
     def load(self, state: Incoming) -> None:
-        """Accepts a loaded state. One without a count is kept until the next update or read, as a count may follow."""
+        """Accepts a loaded state. One without an update count is held back, as the script may still set the count."""
         script, phase = self._script, self._record.phase
         self.read_warning.cancel()
         may_reuse_memory = self._session.topology.is_alone and not (script.has_stepped or state.is_copy)
@@ -382,7 +380,7 @@ class Resumer:
             self._pusher.prepare()
 
     def restart_schedule(self, values: Tensors, count: int) -> None:
-        """Continues the main profile's schedule from another count, at the same step."""
+        """Sets the main profile to `values` and its schedule's position to `count`. The run's step is unchanged."""
         before = self._record.count
         if not self._session.topology.follows:
             self._session.seed({self._session.options.profile: Seed(values, count)}, before.updates)
@@ -443,7 +441,7 @@ class Resumer:
         self.announce()
 
     def _leave_name(self) -> None:
-        # Check both, because Ctrl-C may have interrupted leave_name() between the two.
+        # Ctrl-C may have interrupted leave_name() after it cleared has_name, but before it closed the trainer.
         is_registered = self._session.has_name or self._session.trainer is not None
         if is_registered and self._session.is_open:
             self._session.keep_run_open()
@@ -469,12 +467,12 @@ class Resumer:
         return names.taking_again(self._session, waits, self._leave_name, join)
 
     def _take_name_again(self) -> None:
-        """Takes the name back at a load. An earlier read that released it was only the first half of this load."""
+        """Takes the run's name back if a read has released it, since that read has turned out to be part of a load."""
         if self._peeked is not None and self._peeked.version is not None:
             with contextlib.suppress(Error), self._named(waits=False):
                 self._forget_read()
 
-    # ---- what reads get ----
+    # ---- choosing the values for a read ----
 
     def _watch_script(self) -> None:
         is_joined = self._session.options.resume in ("auto", "must", "adapt")
@@ -514,7 +512,7 @@ class Resumer:
         if version is not None:
             self._script.earlier = runs.fingerprint_of(self._session, self._script.rewritten_weights())
         self._forget_read()
-        self._wait(facts, decision)  # Commit the count first, so that Ctrl-C cannot leave a decision without its count.
+        self._wait(facts, decision)  # Set the update count first, in case Ctrl-C strikes before _peeked is set.
         starts_new = decision.action in (Action.WAIT_NEW, Action.START_NEW)
         self._peeked = Peeked(marks, starts_new, version, decision.may_be_of_run)
         self.announce()
@@ -524,7 +522,7 @@ class Resumer:
         self._actions.rejoin_if_lost()
         facts = self._inquiry.facts(occasion, self._script, self._inquiry.observe_job(self._script), state)[0]
         decision = self._inquiry.decide(facts)
-        # The run must be adapted before it can be compared. The constructor does the same for an unsharded model.
+        # The run cannot be compared until it has the model's layout. For an unsharded model, open() has adapted it.
         if decision.action is Action.ADAPT and self._session.has_name:
             with self.undo.holding():
                 self.undo.begin(is_provisional=True)
@@ -556,7 +554,7 @@ class Resumer:
         self._forget_read()
 
     def _replace_values(self, state: Incoming) -> None:
-        """Loads a state without a count into an EMA that has one."""
+        """Loads a state that has no update count, and keeps the EMA's current count."""
         before = self._script.state or replace(self._reader.incoming(), is_own=True)
         if before.is_own:
             self._take(replace(before, profiles={**before.profiles, **state.profiles}, is_copy=state.is_copy))
@@ -567,7 +565,7 @@ class Resumer:
         return self._reader.incoming().profiles
 
     def _take(self, state: Incoming) -> None:
-        """Keeps a loaded state in memory. It is applied at once if no stored run is at risk, or if it is an import."""
+        """Keeps a loaded state in memory. Applies it at once if it is an import, or if no stored run is at risk."""
         session, header = self._session, state.header
         takes_assigned_count = state.updates is None and self._record.is_undecided and self._script.assigned is not None
         if takes_assigned_count:
@@ -600,7 +598,7 @@ class Resumer:
         script.state, script.earlier, script.start, script.start_view = copy.state, earlier, None, None
         self._script, self._peeked, self._use.is_loaded = script, None, True
         session.commit(count=count, phase=Phase.LOADED)
-        # Completing the state is a collective, so do it now. A later read may happen on one rank only.
+        # Fetching missing or more precise values is a collective, so do it now. A later read may be on one rank only.
         completes_now = is_lacking or (is_narrow and not session.topology.is_alone)
         if completes_now:
             self._complete(copy)
@@ -627,9 +625,7 @@ class Resumer:
             self.announce()
 
     def _hold_closed(self, state: Incoming) -> None:
-        """Keeps a state that was loaded into a closed EMA in this process, because a closed EMA must not change any
-        run.
-        """
+        """Keeps a state in this process's memory only, because a closed EMA must not change any stored run."""
         count = self._record.count
         if state.updates not in (None, count.updates):
             count = Count(state.updates) if state.header is None else state.header.count
@@ -676,7 +672,7 @@ class Resumer:
     def _resolve(self, cause: str = "", is_provisional: bool = False) -> None:
         """Makes a decision and applies it, repeating this after actions that only prepare the next decision."""
         session, script, state = self._session, self._script, self._script.state
-        # This call is a retry after Ctrl-C, and the first attempt had already opened the run.
+        # On a retry after Ctrl-C, the first attempt may already have opened the run.
         if self._record.phase is Phase.OPEN and state is None:
             return
         takes_assigned_count = state is not None and state.updates is None and script.assigned is not None
@@ -711,7 +707,7 @@ class Resumer:
             warn_if_kept(session.name, session.profiles().values(), decision.updates)
 
     def _conclude(self, facts: Facts, decision: Decision, state: Incoming | None, weights: Tensors) -> list[str]:
-        """Opens the run, and then applies the count that was assigned and the updates that were missed before."""
+        """Opens the run. Then applies any update count that the script has assigned, and adds the missed updates."""
         session, script, generation = self._session, self._script, self._record.generation
         assigned = script.assigned if state is None and script.assigned != decision.updates else None
 

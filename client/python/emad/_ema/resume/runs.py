@@ -20,8 +20,7 @@ from ..state import Header, Incoming
 from ..trainer import Recognition, shared_step
 from .decision import Facts, Match, Run
 
-# If the nodes match different steps, the match that is last in this order wins, because a frozen shard matches every
-# step.
+# If the nodes' matches differ, the one listed last here wins, because a frozen shard matches every step.
 _WEAKEST_LAST = (Match.UNTRACKED, Match.NEWEST, Match.EARLIER, Match.INITIAL, Match.NONE)
 _ASKING = "ask the daemon about the run"
 
@@ -68,8 +67,8 @@ def survey(
     likeness: resemblance.Likeness = "other"
     current = _run_of({**history, **(history.get("run") or {})}, step, header)
     if values is not None and is_readable:
-        # Compare the values if the ids are inconclusive. That happens if the run was restored from a state whose branch
-        # the daemon had lost.
+        # Compare the state's tensors with the run's if the run ids are inconclusive. That happens if the run was
+        # restored from a state whose branch the daemon had lost.
         is_unplaced = current.lineage == "related" and current.shared is None
         is_due = step and (header is None or (is_unplaced and step == header.step))
         likeness = topology.together(lambda: _compare(session, values) if is_due else "other", "read its EMA")
@@ -83,8 +82,8 @@ def survey(
         replace(run, match=former.match, match_step=former.step) if row["id"] == former.run else run
         for run, row in zip(archived, rows)
     ]
-    # States from earlier releases have no branch history. Their run id may now belong to an abandoned branch, even if
-    # the current run shares their step.
+    # States from earlier releases have no branch history, and their run id may now name an abandoned branch. So check
+    # by other means whether the current run includes their step.
     is_shared = current.lineage == "related" and header is not None and _is_shared(current, rows, header)
     is_same_run = is_shared or (state is not None and state.is_own)
     if is_same_run:
@@ -197,7 +196,7 @@ def _recognize(session: Session, checksum: int) -> Recognition:
 
 
 def _has_values(weight: torch.Tensor) -> bool:
-    """False for an expanded placeholder."""
+    """Whether the tensor has real data, and is not a placeholder expanded from one element."""
     return any(weight.stride()) or weight.numel() <= 1
 
 
@@ -255,7 +254,7 @@ def _seed_in(session: Session, tensors: Tensors, metadata: Mapping[str, str]) ->
 
 
 def _with_shared_past(shards: Sequence[Run]) -> tuple[Run, ...]:
-    """A node that has just taken over its shard has new ids, which no state knows. Its past is that of the others."""
+    """Gives shards with unknown run ids the other shards' lineage, because a node gets new ids when it reshards."""
     known = [run for run in shards if run.lineage != "other"]
     past = _weakest(known or shards)
     return tuple(run if run in known else replace(run, lineage=past.lineage, shared=past.shared) for run in shards)

@@ -29,7 +29,7 @@ class Observation(NamedTuple):
     """Records what the script has done on one rank or, after exchange(), on any rank."""
 
     optimizer: optim.Progress = "absent"
-    """The optimizer's progress before the first step. `optimizer_steps` is from the same time."""
+    """The optimizer's progress before this job's first step. `optimizer_steps` is its step count at that time."""
     optimizer_steps: int | None = None
     is_optimizer_loaded: bool = False
     has_stepped: bool = False
@@ -72,19 +72,13 @@ class Script:
         self.missed = 0
         """The number of updates that were skipped because the run could not be opened."""
         self.start: Tensors | None = None
-        """A copy of the weights at construction, from which a new run would start.
-
-        Under a new name the daemon has it.
-        """
+        """A copy of the weights at construction, for a new run to start from. None if no copy is needed."""
         self.start_view: Tensors | None = None
         """The tensors of `start` in the format of a read. On a single node it includes the other ranks' shards."""
         self.earlier: Fingerprint | None = None
         """The fingerprint of the weights at the time when a state was loaded or a read chose a run."""
         self.first: Fingerprint | None = None
-        """The fingerprint of the weights before the first step.
-
-        With a loaded state it is kept instead of a full copy.
-        """
+        """The fingerprint of the weights before the first step. It replaces a full copy if a state was loaded."""
         self.has_stepped = self._is_optimizer_loaded = False
         self._weights: Tensors | None = None  # A copy of the weights from before the first step.
         self._view: Tensors = {}  # The tensors of `_weights` in the format of a read.
@@ -112,9 +106,9 @@ class Script:
             self.start, self.start_view = map_tensors(copy, self._source.named()), {**shared, **map_tensors(copy, view)}
 
     def before_step(self, optimizers: Sequence[Any], may_start_new: Callable[[], bool]) -> None:
-        """Saves what the first step is about to change.
+        """Records the weights and the optimizer's progress before the first step changes them.
 
-        `optimizers` are the stepping ones, if the EMA was given none.
+        `optimizers` are those about to step, if the EMA was not given any.
         """
         session, optimizers = self._session, [*self._session.living_optimizers(), *optimizers]
         self.forget_trial()
@@ -137,7 +131,7 @@ class Script:
         self.has_stepped, self._after = True, None
 
     def forget_trial(self) -> None:
-        """Forgets the steps so far if a checkpoint of the optimizer, and of the weights, has been loaded since."""
+        """Discards the steps so far as trial steps, if the script has since loaded both optimizer and weights."""
         is_loaded = any(optim.state_of(one) is not state for one, state in self._states.items())
         were_trial_steps = is_loaded and (not self.has_stepped or self._is_rewritten())
         if were_trial_steps:
@@ -148,8 +142,7 @@ class Script:
     def observe(self) -> Observation:
         self.forget_trial()
         progress, steps = self.optimizer()
-        # Inspecting the weights may synchronize with a GPU. Under a new name that is only needed if a checkpoint was
-        # loaded.
+        # Inspecting the weights may synchronize with a GPU, so skip it if there is no stored run and no checkpoint.
         matters = self._session.record.phase is not Phase.FRESH or progress == "stepped"
         is_written, share = self._find_writes() if matters else (False, 0.0)
         return Observation(
@@ -169,10 +162,7 @@ class Script:
         )
 
     def has_seen_load(self, mine: Observation) -> bool:
-        """Whether this rank has seen a checkpoint load.
-
-        Writes to flat shards are ignored, as not all ranks may see them.
-        """
+        """Whether this rank has seen a checkpoint load. Writes to flat shards do not count, as some ranks miss them."""
         return mine.is_optimizer_loaded or (mine.is_loaded_late and not self._source.is_flat)
 
     def marks(self) -> object:
@@ -200,10 +190,7 @@ class Script:
         return self._rewritten or (self._source.named() if self._is_rewritten() else self.first_weights())
 
     def is_replaced(self) -> bool:
-        """Whether most weights were changed before the first step.
-
-        It is False without an optimizer to show that step.
-        """
+        """Whether the script has changed most weights before the first optimizer step. False without an optimizer."""
         return self.optimizer()[0] != "absent" and self._find_writes()[1] > 0.5
 
     def is_loaded_late(self) -> bool:

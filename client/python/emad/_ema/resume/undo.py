@@ -64,7 +64,7 @@ class Undo:
 
     @contextlib.contextmanager
     def holding(self) -> Iterator[None]:
-        """Wraps calls of begin(). The daemon postpones the undo until the block ends, even if the job unregisters."""
+        """Keeps the daemon from undoing until the block ends, even if the job unregisters. Call begin() inside."""
         try:
             yield
         finally:

@@ -87,7 +87,7 @@ class Session:
         """Called before a registration ends."""
         self.has_updated = threading.Event()
         self.has_name = True
-        """False after the job has released the run's name, and with it its registration, until it takes it again."""
+        """Whether the job holds the run's name. While it does not, it has no registration."""
         self._end_keeping_open: Callable[[], None] | None = None
         self.missed = Missed(name)
         self.is_closed = self._is_name_locked = False

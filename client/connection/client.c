@@ -276,7 +276,7 @@ int client_hello(struct emad_client *client, int64_t deadline_ms, struct emad_da
 /* A restart of any daemon changes the instance. */
 static int nodes_hello(struct emad_client *client, int64_t deadline_ms, struct emad_daemon *ret_daemon, struct reason *reason)
 {
-	struct emad_daemon daemon;
+	struct emad_daemon daemon = {.instance = 0};
 	uint64_t instance = 0;
 
 	for (uint32_t i = client->node_count; i-- > 0;) {

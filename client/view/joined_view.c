@@ -129,7 +129,9 @@ const struct emad_view_info *joined_view_facts(const struct joined_view *joined)
 
 struct emad_score joined_view_identity(const struct joined_view *joined)
 {
-	return joined->client->directory ? (struct emad_score){.step = joined->facts.step} : joined->leases.identity;
+	if (joined->client->directory)
+		return (struct emad_score){.step = joined->facts.step};
+	return joined->leases.identity;
 }
 
 const char *joined_view_warning(const struct joined_view *joined)

@@ -90,13 +90,14 @@ int node_names_find(struct emad_client *client, const struct request *request, i
 {
 	struct lookup lookup = {.request = request, .deadline_ms = deadline_ms, .names = ret_names};
 	const char *name = ret_names->text, *infix;
+	const struct node_name unknown = {""};
 	struct reason cause = {""};
 	int code;
 
 	client_text_copy(request->model, ret_names->text, sizeof(ret_names->text));
 	infix = strstr(name, RUN_INFIX);
 	for (uint32_t i = 1; i < client->node_count; i++)
-		ret_names[i] = infix ? (struct node_name){""} : ret_names[0];
+		ret_names[i] = infix ? unknown : ret_names[0];
 	if (!infix)
 		return 0;
 	memcpy(lookup.model.text, name, (size_t)(infix - name));

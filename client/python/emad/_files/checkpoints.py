@@ -393,9 +393,8 @@ def beside_weights(state: Mapping[str, Any], from_lightning: bool, key: str = ""
         if own is not None or is_trusted:
             found[prefix] = own, loaded
     first = next(iter(found), "")
-    is_too_small = first[:-1] not in _KEYS and sum(len(attributes[prefix]) for prefix in found) * _LEAST_PART < len(
-        state
-    )
+    found_count = sum(len(attributes[prefix]) for prefix in found)
+    is_too_small = first[:-1] not in _KEYS and found_count * _LEAST_PART < len(state)
     if not first or is_too_small:
         return None
     if first[:-1] in _KEYS:

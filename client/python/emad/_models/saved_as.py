@@ -114,9 +114,8 @@ def _reverting(model: Any) -> Any:
 
 def _revert_renaming(model: Any, state: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
     """Reverts the key renaming of vision-language models in late transformers 4, which has no function for that."""
-    published = {
-        own: re.sub(r"^\^|\(.*\)", "", pattern) for pattern, own in model._checkpoint_conversion_mapping.items()
-    }  # noqa: SLF001
+    renaming = model._checkpoint_conversion_mapping  # noqa: SLF001
+    published = {own: re.sub(r"^\^|\(.*\)", "", pattern) for pattern, own in renaming.items()}
     return {
         next((re.sub(own, published[own], name) for own in published if re.search(own, name)), name): one
         for name, one in state.items()

@@ -179,7 +179,7 @@ class ModelEMA(ModuleAverage):
 
     @property
     def decay(self) -> float:
-        """The largest decay of the schedule. ``ema.decay(n)`` is the decay of the n-th update, as with the original."""
+        """The largest decay of the schedule. Without ``schedule=``, ``ema.decay(n)`` is that of the n-th update."""
         own = self._engine.options.own_schedule
         decay = self._decay if own is None else decay_of(own)
         if decay is None:

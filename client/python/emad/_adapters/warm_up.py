@@ -34,7 +34,10 @@ class WarmUpCheck:
         self._finalizer = weakref.finalize(ema, self._check)
 
     def on_result(self) -> None:
-        """Runs the check after save() or score() if the script passed `decay`, because a notebook may never exit."""
+        """Reports after save() or score() that the warm-up has kept the EMA far shorter than the `decay` given.
+
+        The report cannot wait for the end of the process, because a notebook may never exit.
+        """
         warns_now = self._has_decay and self._finalizer.alive and self._is_too_short()
         if warns_now:
             self.cancel()

@@ -95,7 +95,7 @@ class Snapshot:
 
     def is_whole(self) -> bool:
         """Returns whether the tensors were left unchanged until the fence. Call it after the copy has finished."""
-        # Check this before reading _is_fenced, because the training thread may fence and then write at any moment.
+        # Read _is_fenced last. Otherwise a legal write just after fence() would be taken for a write during the copy.
         has_changed = self._watched.has_changed()
         return not (self._was_changed if self._is_fenced else has_changed)
 

@@ -24,8 +24,8 @@ def open_trainer(
 ) -> EngineTrainer:
     """Registers an EMA with the options of Client.trainer.
 
-    `made` is the memory that the first step allocates, or None if that is unknown or on a GPU. If `made.sure` bytes fit
-    but `made.likely` bytes do not, this warns instead of raising.
+    `made` is the host memory that the first training step will allocate, or None if that is unknown or on a GPU. If
+    not even `made.sure` bytes are left beside the EMA, this raises OutOfMemoryError. If only those are, it warns.
     """
     register = functools.partial(EngineTrainer, client, name, start, **options)
     if made is None:

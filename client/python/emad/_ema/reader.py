@@ -193,7 +193,11 @@ class Reader:
         return (session.show() or {}) if session.is_open else session.client.show(name)
 
     def _lacks(self, profile: str | None) -> bool:
-        """Whether the job has not chosen its run yet, and the daemon cannot serve this profile to it."""
+        """Whether a read of this profile must return the model's own weights.
+
+        This happens only before the job has decided whether to resume: it is not registered, or the stored run does
+        not have the profile.
+        """
         session = self._session
         if not session.record.is_undecided or self.is_interrupting():
             return False
@@ -350,7 +354,8 @@ class Reader:
         try:
             try:
                 trainer.flush(timeout)
-            except NoModelError:  # The daemon had lost the run, and has registered it again. The pusher warns.
+            except NoModelError:
+                # The daemon had lost the run, and the trainer has now registered again. The next update warns of it.
                 trainer.flush(timeout)
         except RefusedError as error:
             warn(f"'{session.name}': {error}; the EMA continues without it", DaemonWarning)

@@ -51,7 +51,7 @@ class Schedule:
     rules: tuple[str, ...] = ()
     """Per-tensor rules that are appended to every profile, after the user's own rules."""
     marked: frozenset[str] = frozenset()
-    """The canonical names of the tensors that the pattern `@marked` matches in the specification."""
+    """The canonical names of the tensors to which a rule with the pattern `@marked` applies."""
 
 
 class Record(NamedTuple):

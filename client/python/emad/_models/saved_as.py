@@ -35,7 +35,9 @@ _log = logging.getLogger("emad")
 
 
 def saved_as(module: torch.nn.Module, shapes: Mapping[str, Sequence[int]]) -> dict[str, dict[str, Recipe]]:
-    """Returns the attribute ``emad.saved_as`` for a module's transformers models; {} if none converts tensors.
+    """Returns how transformers' save_pretrained() converts the module's tensors, as metadata for the run.
+
+    The result is empty if no tensor is converted, or if the conversion cannot be traced or is too long to store.
 
     Args:
         module: The averaged module, without wrappers.

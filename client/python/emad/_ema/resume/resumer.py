@@ -103,7 +103,7 @@ class Resumer:
         """Called before an optimizer changes the weights, while the run is not open."""
         if self._record.phase is not Phase.DISPLACED or self._script.state is None:
             if self.read_warning and not self._script.has_stepped:
-                # Invalidate the averaged module. It holds the stored run's values, and training may start a new run.
+                # An early read has filled the averaged module before the job chose its run, so it must be refilled.
                 self._session.commit_values()
             is_fresh = self._record.phase is Phase.FRESH
             self._script.before_step(optimizers, lambda: is_fresh or self.start_if_new() is not None)

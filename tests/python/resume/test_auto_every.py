@@ -105,8 +105,7 @@ def test_other_jobs_are_not_warned_of_raw_weights(client, name, start):
         warnings.simplefilter("error", emad.EmadWarning)
         job = Job(client, name, None if start == "scratch" else weights, resume="never" if start == "never" else None)
         with job.ema:
-            if start != "fine-tuning":
-                job.ema.state_dict()
+            job.ema.state_dict()
             if start == "state":
                 job.ema.load_state_dict(state)
             assert job.ema.updates == 31 * (start == "state")

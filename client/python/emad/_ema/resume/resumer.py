@@ -739,7 +739,9 @@ class Resumer:
                 self._session.name, facts, decision, cause, lambda: self._actions.archived_run(facts)
             )
             was_right = decision.reason is Reason.NEWEST_WEIGHTS and decision.updates == stored_step
-            is_redundant = was_right or (has_warned and messages.of_read(facts, decision))
+            # A job that trains a new EMA is no evaluation, so it was right that its early reads got the raw weights.
+            is_new_training = decision.may_be_of_run and self._session.has_updated.is_set()
+            is_redundant = was_right or is_new_training or (has_warned and messages.of_read(facts, decision))
             if is_redundant:
                 self.read_warning.cancel()
             if decision.action is not Action.BRING_BACK:

@@ -72,7 +72,7 @@ def check(stage: int, seed: int) -> None:
 
 
 def check_writes_in_a_swap(model: deepspeed.DeepSpeedEngine, name: str) -> None:
-    """Each rank warns once, also if ZeRO-3 discards the write. The raw weights come back."""
+    """The raw weights come back, without a warning."""
     raw, layer = whole(model), model.module[0]
 
     def gathered(factor: int) -> None:
@@ -83,7 +83,7 @@ def check_writes_in_a_swap(model: deepspeed.DeepSpeedEngine, name: str) -> None:
         with layer.register_forward_hook(lambda *_: layer.weight.div_(2).sum(), prepend=True):
             layer(torch.ones(4, 5))
 
-    for write, count in ((lambda: gathered(1), 0), (lambda: gathered(2), 1), (in_forward, 1)):
+    for write in (lambda: gathered(1), lambda: gathered(2), in_forward):
         ema = emad.torch.ModelEMA(model, name=name, resume="never")
         with ema, warnings.catch_warnings(record=True) as heard:
             warnings.simplefilter("always")
@@ -92,7 +92,7 @@ def check_writes_in_a_swap(model: deepspeed.DeepSpeedEngine, name: str) -> None:
                     model(torch.ones(4, 5))
                     write()
                     model(torch.ones(4, 5))
-        assert sum(one.category is emad.ModelWarning for one in heard) == count, name
+        assert not any(one.category is emad.ModelWarning for one in heard), name
         assert all(torch.equal(tensor, raw[key]) for key, tensor in whole(model).items())
         dist.barrier()
 

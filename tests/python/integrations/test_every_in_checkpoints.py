@@ -17,7 +17,8 @@ def with_lightning(folder, name, url, earlier):
 
 
 def with_transformers(folder, name, url, earlier):
-    trainer_of(folder, name, url).train(resume_from_checkpoint=earlier and str(earlier / "checkpoint-4"))
+    trainer = trainer_of(folder, name, url, decay=0.999)  # a shorter EMA would not allow every=2
+    trainer.train(resume_from_checkpoint=earlier and str(earlier / "checkpoint-4"))
 
 
 @pytest.mark.parametrize("train", [with_lightning, with_transformers])

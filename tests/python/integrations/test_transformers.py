@@ -33,7 +33,7 @@ def texts(seed: int) -> list[dict[str, torch.Tensor]]:
     return [{"input_ids": row, "labels": row} for row in ids]
 
 
-def trainer_of(folder: Path, name: str, url: str | None = None, **options: Any) -> Trainer:
+def trainer_of(folder: Path, name: str, url: str | None = None, decay: float = 0.75, **options: Any) -> Trainer:
     """A Trainer with an average, that saves and evaluates at every second step."""
     transformers.utils.logging.set_verbosity_error()
     torch.manual_seed(0)
@@ -44,7 +44,7 @@ def trainer_of(folder: Path, name: str, url: str | None = None, **options: Any) 
         disable_tqdm=True, **options,
     )  # fmt: skip
     trainer = Trainer(model, arguments, train_dataset=texts(0), eval_dataset={"a": texts(1), "b": texts(2)})
-    trainer.add_callback(EMACallback(trainer, name, schedule="constant:decay=0.75", url=url))
+    trainer.add_callback(EMACallback(trainer, name, schedule=f"constant:decay={decay}", url=url))
     return trainer
 
 

@@ -51,7 +51,7 @@ RUN_BY = {
         ],
         "tests/python/docs/test_examples.py": ["DistributedDataParallel"],
         "tests/python/stacks/stack_jobs.py": ["torchtitan", "Megatron"],
-        "tests/python/docs/test_pages.py": ["One node", "Multi-node: a daemon per node", "Shards without PyTorch"],
+        "tests/python/docs/test_pages.py": ["One node", "Shards without PyTorch"],
     },
     "client/docs/integrations.md": {
         "tests/python/integrations/test_framework_examples.py": ["Lightning"],

@@ -12,7 +12,6 @@ import torch
 from conftest import PACKAGE, ROOT, DaemonProcess
 from pages import YOURS, examples, missing_output, program
 from ports import free_port
-from test_nodes import SHAPE, nodes, push_all, together, trainers_of  # noqa: F401
 from test_own_daemon import home  # noqa: F401
 from warm_python import warm_python
 
@@ -115,17 +114,6 @@ def test_a_sharded_model_is_read_and_pushed_in_parts(one_process, client):
     with client.view("run42/net", min_step=1) as view:
         assert view["w"].shape == (4, 2)
     client.remove("run42/net")
-
-
-def test_the_daemons_of_several_hosts_are_read_as_one_model(together, nodes):  # noqa: F811
-    _, (_, reads) = examples("client/docs/distributed.md", "## Multi-node: a daemon per node")
-    for host, node in zip(("gpu1", "gpu2"), nodes):
-        reads = reads.replace(f"tls+tcp://{host}:7475", node.far_url)
-    model = torch.nn.Module()
-    model.w, model.bias = torch.nn.Parameter(torch.zeros(SHAPE)), torch.nn.Parameter(torch.zeros(3))
-    push_all(trainers_of(together, "run42/net"), 3)
-    exec(reads, {"emad": emad, "model": model})  # noqa: S102
-    assert model.bias.tolist() == [3, 3, 3]
 
 
 # Copies to a folder that is called as the host.

@@ -112,7 +112,7 @@ READERS = (by_python, by_c, by_emactl, by_http)
 
 def posthoc_by_python(episode, name):
     """The snapshot= files that Client.tune would combine."""
-    directories = emad._tune.find_run(episode.client, episode.client.export, name, None).directories
+    directories = emad._tune.find_run(episode.client, episode.client.export, name).directories
     files = (
         path
         for directory in directories

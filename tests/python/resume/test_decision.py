@@ -101,10 +101,13 @@ TABLE = {
     "early read with similar weights of a run with gaps keeps the reason":
         (Facts("peek", GAPS, optimizer="fresh"), Action.WAIT_NEW, Reason.SIMILAR_WEIGHTS, 0, 0),
     "similar weights of a run with gaps roll back to the nearest version even if it is later":
-        (Facts("use", replace(GAPS, step=12), optimizer="stepped", optimizer_steps=7),
+        (Facts("use", replace(GAPS, step=12), optimizer="stepped", optimizer_steps=7, is_every_auto=True),
          Action.ROLL_BACK, Reason.UNKNOWN_WEIGHTS, 7, 8),
     "similar weights of a run with gaps roll back even before the oldest version":
-        (Facts("use", GAPS, optimizer="stepped", optimizer_steps=3), Action.ROLL_BACK, Reason.UNKNOWN_WEIGHTS, 3, 4),
+        (Facts("use", GAPS, optimizer="stepped", optimizer_steps=3, every=4),
+         Action.ROLL_BACK, Reason.UNKNOWN_WEIGHTS, 3, 4),
+    "every 1 takes no later version on a guess even if the run has gaps":
+        (Facts("use", GAPS, optimizer="stepped", optimizer_steps=3), Action.START_NEW, Reason.UNKNOWN_WEIGHTS, 0, 0),
     # With every="auto", the previous job may have copied only one step in EVERY_MAX.
     "stateless optimizer with every auto resumes a similar run with gaps":
         (Facts("use", GAPS, optimizer="stateless", is_every_auto=True), Action.CONTINUE, Reason.UNKNOWN_WEIGHTS, 8, 0),

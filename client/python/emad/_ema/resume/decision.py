@@ -386,8 +386,10 @@ def _guess(facts: Facts, count: int) -> Decision:
     """Decides for weights that match no checksum of the run, because they were cast or their step was not copied."""
     run, steps = facts.current, count or facts.optimizer_steps
     if steps is not None and steps < run.step:
-        # Use the nearest version, as for weights that match an earlier step exactly.
-        if run.has_gaps and run.resembles:
+        # If every= explains why the step was not copied, use the nearest version, as for weights that match exactly.
+        may_skip_steps = facts.every > 1 or facts.is_every_auto
+        is_uncopied_step = may_skip_steps and run.has_gaps and run.resembles
+        if is_uncopied_step:
             return Decision(Action.ROLL_BACK, Reason.UNKNOWN_WEIGHTS, steps, step=_nearest(run, steps))
         # Do not pick a later version on a mere guess, because the EMA would skip updates until training caught up.
         earlier = [step for step in run.versions if step <= steps]

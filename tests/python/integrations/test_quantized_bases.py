@@ -25,8 +25,15 @@ def eight_bits():
     return library("bitsandbytes").nn.Linear8bitLt(256, 64, has_fp16_weights=False).to("cpu")
 
 
-def four_bits(**options):
-    return library("bitsandbytes").nn.Linear4bit(256, 64, compute_dtype=torch.float32, **options).to("cpu")
+def four_bits(repacks=False, **options):
+    """On a CPU with AVX512-BF16, bitsandbytes repacks the weight at its first evaluation, and rounds the scales.
+
+    That changes the layer's shape and its later results, also without emad. A validated job then cannot be compared
+    with one that was not validated, so the layer does not repack by default, as on a GPU.
+    """
+    layer = library("bitsandbytes").nn.Linear4bit(256, 64, compute_dtype=torch.float32, **options).to("cpu")
+    layer.support_avx512bf16_for_cpu &= repacks
+    return layer
 
 
 def by_torchao(config):
@@ -70,6 +77,21 @@ def test_every_way_out_gives_a_whole_model(client, run, name, tmp_path, base, ki
     # torch.distributed.checkpoint cannot load all of torchao's tensors, also without emad.
     options = {"client": client, "run": run, "name": name, "folder": tmp_path, "is_distributed": "torchao" not in base}
     check_every_way(kind, lambda: LoRA(BASES[base]()), HALF, (), ("base.weight",), **options)
+
+
+# The EMAModel of diffusers raises when a parameter changes its shape, and so does emad's.
+@pytest.mark.parametrize("kind", [kind for kind in KINDS if kind != "EMAModel"])
+def test_validation_may_repack_the_base(client, name, kind):
+    if not library("bitsandbytes.functional").has_avx512bf16():
+        pytest.skip("bitsandbytes repacks weights only on a CPU with AVX512-BF16")
+    job = Job(kind, lambda: LoRA(four_bits(repacks=True, quant_type="nf4")), HALF, (), client=client, name=name)
+    with job.ema:
+        shape = job.model.base.weight.shape
+        for step in range(1, 5):
+            job.train(step, step).check(job.module())
+            with job.swapped():
+                job.check(job.model)
+        assert job.model.base.weight.shape != shape
 
 
 @pytest.mark.parametrize("kind", ["AveragedModel", "ModelEmaV3"])

@@ -50,7 +50,7 @@ from ._ranks.held import held_of
 from ._ranks.shard_values import fill_sharded
 from ._scores import Lower
 from ._warn import ModelWarning, warn
-from .torch import ModelEMA  # noqa: F401  # scripts that import only this module use emad.torch, too
+from .torch import ModelEMA  # noqa: F401  # `import emad.lightning` must also provide emad.torch
 
 
 def _installed_packages() -> list[ModuleType]:
@@ -69,11 +69,11 @@ def _installed_packages() -> list[ModuleType]:
 _PACKAGES = _installed_packages()
 check_version("lightning", _PACKAGES[0].__version__)
 
-# Inherit from the Callback of both packages. Each accepts only its own, and the script may import either one later.
+# Inherit from both packages' Callback classes. A Trainer accepts only its own package's, and the script may use either.
 _CALLBACKS = tuple(dict.fromkeys(package.Callback for package in _PACKAGES))
 
 _LOGGED = "emad_logged_scores"  # The checkpoint key for the scores that were already sent to the loggers.
-# The checkpoint key for emad's own state. It cannot go in "averaging_state", which Lightning's callback loads strictly.
+# The checkpoint key for emad's own state. Lightning's WeightAveraging would reject extra keys in "averaging_state".
 _EXTRAS = "emad"
 _RAW = "current_model_state"  # The checkpoint key for the raw weights when "state_dict" holds the EMA.
 # A key in checkpoint[_EXTRAS]. It is set if the module's on_save_checkpoint() was applied to the raw weights too.
@@ -172,8 +172,8 @@ class EMACallback(*_CALLBACKS):  # type: ignore[misc]  # mypy does not see Light
         self._stopped: tuple[int, _Restored | None] = 0, None
         self._validation = Validation()
         self._final: FinalWeights | None = None  # This is set from the end of training until fit() returns.
-        self._hooks: ExitStack | None = None  # Closing this removes the hooks that on_train_start() installs.
-        self._module_hooks = ExitStack()  # Closing this removes the hooks that setup() installs.
+        self._hooks: ExitStack | None = None  # Holds the hooks that on_train_start() installs.
+        self._module_hooks = ExitStack()  # Holds the hooks that setup() installs.
         self._step = 0
         self._choice = MetricChoice(metrics, lower)
         # Scores that were already logged when the resumed checkpoint was saved.
@@ -202,8 +202,8 @@ class EMACallback(*_CALLBACKS):  # type: ignore[misc]  # mypy does not see Light
         if stage == "fit":
             # Keep the raw weights in the module until the file is written, because the checkpoint shares its tensors.
             self._module_hooks.enter_context(surrounding(trainer, "save_checkpoint", lambda: self._saving(trainer)))
-            # Wrap the fit loop to copy the EMA into the module before any callback's on_train_end(), as no hook runs
-            # that early. run() is wrapped too, because it skips on_run_end() if there is nothing to train.
+            # The EMA must be copied into the module before any callback's on_train_end(). No hook runs at that point,
+            # so wrap the fit loop's on_run_end(). Also wrap run(), which skips it if there is nothing to train.
             loop = trainer.fit_loop
             self._module_hooks.enter_context(surrounding(loop, "on_run_end", lambda: self._finishing_first(trainer)))
             self._module_hooks.enter_context(surrounding(loop, "run", lambda: self._finishing_last(trainer)))
@@ -216,7 +216,8 @@ class EMACallback(*_CALLBACKS):  # type: ignore[misc]  # mypy does not see Light
             self._hooks.close()
         self._hooks, self._final = ExitStack(), None
         self._hooks.enter_context(guarding_modes(trainer.optimizers, self._raw_weights, self._fence))
-        # Lightning calls these module hooks before and after those of all callbacks, so callback order does not matter.
+        # Lightning calls the first hook before any callback's validation hooks, and the second after all of them. So
+        # every callback sees the EMA weights, whatever their order.
         self._hooks.callback(_surround(trainer, pl_module, "on_validation_model_eval", self._begin_validation))
         self._hooks.callback(_surround(trainer, pl_module, "on_validation_end", self._end_validation))
         self._step = trainer.global_step
@@ -234,7 +235,7 @@ class EMACallback(*_CALLBACKS):  # type: ignore[misc]  # mypy does not see Light
             self._show(trainer)
 
     def on_validation_end(self, trainer: Any, pl_module: Any) -> None:
-        # Keep only the metrics that this validation logged: their values are new objects in callback_metrics.
+        # callback_metrics also holds older metrics. Those logged by this validation are the ones with a new object.
         scores = {
             name: value for name, value in trainer.callback_metrics.items() if value is not self._metrics.get(name)
         }
@@ -276,7 +277,7 @@ class EMACallback(*_CALLBACKS):  # type: ignore[misc]  # mypy does not see Light
             self.on_save_checkpoint(trainer, pl_module, checkpoint)
             self._show(trainer)
             return
-        # Another callback may save after the optimizer step, but before this callback's on_train_batch_end().
+        # Catch up first: another callback may save a checkpoint before our on_train_batch_end() has run for this step.
         self._update(trainer)
         if logged := self.ema.score_feed.seen:
             # Store one string, because distributed checkpoints would flatten a list into separate keys.
@@ -316,8 +317,7 @@ class EMACallback(*_CALLBACKS):  # type: ignore[misc]  # mypy does not see Light
         """Wraps the module's on_load_checkpoint(). Sharded strategies have already loaded and removed "state_dict"."""
         self._restored = None
         stored = None if _RAW in checkpoint else _stored_apart(trainer, checkpoint)
-        # Load the EMA weights if no training follows: outside fit(), or when a hook at its end loads the best
-        # checkpoint.
+        # Load the EMA weights if no training follows: outside fit(), or if a hook loads a checkpoint after training.
         if trainer.state.fn != "fit" or self._final is not None:
             if stored is not None:
                 with training_goes_on("the model has the checkpoint's raw weights"), torch.no_grad():
@@ -404,7 +404,8 @@ class EMACallback(*_CALLBACKS):  # type: ignore[misc]  # mypy does not see Light
     def _saving(self, trainer: Any) -> Iterator[None]:
         """Wraps Trainer.save_checkpoint() so that it sees the raw weights.
 
-        The EMA is swapped back in only during a validation. ModelCheckpoint saves when the validation is over.
+        Afterwards the EMA is swapped back in only if a validation is still in progress. By the time ModelCheckpoint
+        saves, the validation has already finished.
         """
         is_validating = self._validation.is_running and not self._is_scored
         self._hide()
@@ -450,7 +451,8 @@ class EMACallback(*_CALLBACKS):  # type: ignore[misc]  # mypy does not see Light
         assert self.ema is not None
         current = checkpoint["state_dict"]
         is_directory = any(map(_is_shard, current.values()))
-        # A single-file checkpoint of a sharded 16-bit model rounds the EMA, so also save it exactly under _EXTRAS.
+        # For a sharded 16-bit model, a single-file checkpoint's "state_dict" holds the EMA rounded to 16 bits. Save a
+        # full-precision copy under _EXTRAS too.
         is_narrow = any(one.element_size() < 4 for one in parameters_in(trainer.strategy.model))
         is_rounded = self.ema.is_sharded and not is_directory and is_narrow
         extras = self._following(trainer).extras(
@@ -470,7 +472,10 @@ class EMACallback(*_CALLBACKS):  # type: ignore[misc]  # mypy does not see Light
             self._ask_for_callback(checkpoint)
 
     def _ask_for_callback(self, checkpoint: dict[str, Any]) -> None:
-        """Makes Lightning warn if a Trainer without this callback loads the checkpoint, and so gets the raw weights."""
+        """Lists this callback in the checkpoint, so that Lightning warns if a Trainer without it loads the file.
+
+        Such a Trainer would get the raw weights instead of the EMA.
+        """
         checkpoint.setdefault("callbacks", {}).setdefault(self.state_key, {})
 
     def _average(self, trainer: Any, raw: Mapping[str, Any]) -> Mapping[str, torch.Tensor]:
@@ -559,7 +564,7 @@ def _through(hook: Hook, checkpoint: dict[str, Any], average: dict[str, Any]) ->
 
 
 def _marks_of(state: Mapping[str, Any]) -> dict[str, tuple[int, int]]:
-    """Returns each tensor's id and version counter, which change if it is replaced or modified in place."""
+    """Returns each tensor's id and version counter, to detect replacement and in-place writes."""
     counted = ((key, one) for key, one in state.items() if type(one) is torch.Tensor and not one.is_inference())
     counts = {key: one._version for key, one in counted}  # noqa: SLF001
     return {key: (id(one), counts.get(key, 0)) for key, one in state.items()}
@@ -637,14 +642,15 @@ def _is_shard(tensor: Any) -> bool:
 
 
 def _is_deepspeed(trainer: Any) -> bool:
-    """Returns whether the strategy is DeepSpeed. That drops "state_dict", so the EMA is saved under _EXTRAS instead."""
+    """Returns whether the strategy is DeepSpeed, which discards "state_dict". The EMA is then saved under _EXTRAS."""
     return getattr(trainer.strategy, "strategy_name", "") == "deepspeed"
 
 
 def _extras_of_rank_0(folder: str) -> Mapping[str, Any]:
     """Reads emad's state from rank 0's file, because with ZeRO-3 each rank gets back only what it saved itself."""
     first = min(Path(folder).glob("*/*_model_states.pt"))
-    # weights_only=False is needed for DeepSpeed's own objects. It has just unpickled the same directory itself.
+    # weights_only=False is needed for DeepSpeed's own objects. It adds no risk: DeepSpeed has just unpickled this
+    # directory.
     extras: Mapping[str, Any] = torch.load(first, map_location="cpu", mmap=True, weights_only=False).get(_EXTRAS, {})
     return extras
 

@@ -40,7 +40,7 @@ from ._push.arguments import Guards
 from ._ranks.shard_values import fill_sharded, gathered
 from ._scores import Lower
 from ._warn import Once, UsageWarning, warn
-from .torch import ModelEMA  # noqa: F401  # scripts that import only this module use emad.torch, too
+from .torch import ModelEMA  # noqa: F401  # `import emad.transformers` must also provide emad.torch
 
 try:
     from transformers import Trainer, TrainerCallback, __version__
@@ -87,12 +87,12 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # mypy does not see t
     versions. Scores from other processes appear in the Trainer's loggers as "ema/NAME", with the evaluated step as
     "ema/step".
 
-    Each checkpoint has the EMA in its directory "ema", which loads as the checkpoint does. If that cannot be written,
-    or would not load so, there is a warning. In every callback's ``on_train_end()`` and after ``train()`` the model
-    holds the EMA, so ``save_model()`` saves it: that of the best checkpoint with ``load_best_model_at_end``, else the
-    last one. For a model with a PEFT adapter, only the trained parameters are averaged, and PEFT loads the "ema"
-    directory. If Ctrl-C or an error ends ``train()``, the model keeps its raw weights so that training can continue,
-    while ``evaluate()`` and ``save_model()`` both use the EMA.
+    Each checkpoint has the EMA in a subdirectory "ema", which can be loaded in the same way as the checkpoint. emad
+    warns if it cannot write that directory or match the checkpoint's layout. In every callback's ``on_train_end()`` and
+    after ``train()`` the model holds the EMA, so ``save_model()`` saves it. This is the final EMA, or with
+    ``load_best_model_at_end`` the best checkpoint's. For a model with a PEFT adapter, only the trained parameters are
+    averaged, and PEFT loads the "ema" directory. If Ctrl-C or an error ends ``train()``, the model keeps its raw
+    weights so that training can continue, while ``evaluate()`` and ``save_model()`` both use the EMA.
 
     With ``resume_from_checkpoint=`` the EMA resumes exactly from the checkpoint, in all profiles, and keeps its scores
     up to that step. Without it, a previous run under the name is archived.
@@ -162,8 +162,8 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # mypy does not see t
         self._unlogged: list[Row] = []
         self._saved: Path | None = None  # The latest checkpoint for which the EMA was saved.
         self._step = 0  # The global step of the latest update.
-        # Wrap the Trainer's methods, because no callback event precedes an evaluation or a checkpoint, or names the
-        # checkpoint that a run resumes from.
+        # Wrap the Trainer's methods, because callbacks are not notified before an evaluation or a save, and cannot see
+        # which checkpoint a run resumes from.
         self._train, self._evaluate, self._save_model = trainer.train, trainer.evaluate, trainer.save_model
         trainer.train = self._train_from
         trainer.evaluate = self._evaluate_average
@@ -189,7 +189,7 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # mypy does not see t
         path = Path(folder)
         self._update()
         ema, model = self._running(), unwrap(self._trainer.model)
-        # Ignore a failed mkdir, which could stop one rank alone. The write below then fails on all ranks together.
+        # Raising here on one rank would leave the others waiting. If mkdir fails, the write below fails on all ranks.
         with suppress(OSError):
             path.mkdir(parents=True, exist_ok=True)
         if self._is_saved_by_trainer:
@@ -220,7 +220,7 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # mypy does not see t
         self.ema = kind(self._trainer.model_wrapped, optimizer=self._trainer.optimizer, **self._arguments)
         trainer = self._trainer
         self._hooks.enter_context(guarding_modes([trainer.optimizer], self._raw_weights, self._fence))
-        # Wrap the handler, which calls all callbacks, so that their order does not matter.
+        # Wrap the CallbackHandler, to run before or after all callbacks, whatever their order.
         self._hooks.enter_context(surrounding(trainer.callback_handler, "on_save", self._checking_layout))
         self._hooks.enter_context(surrounding(trainer.callback_handler, "on_train_end", self._ending))
         self._unlogged, self._saved, self._step = [], None, state.global_step
@@ -314,7 +314,7 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # mypy does not see t
 
     @contextmanager
     def _checking_layout(self) -> Iterator[None]:
-        """After all on_save() hooks, which may rewrite the checkpoint, warns if the EMA's directory differs from it."""
+        """Warns if the EMA's directory and its checkpoint differ in layout after all on_save() hooks have run."""
         yield
         checkpoint = self._saved
         is_due = self._trainer.args.should_save and not self._layout_warning.is_reported
@@ -347,7 +347,8 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # mypy does not see t
     def _log(self, row: Row, args: Any, state: Any, control: Any) -> None:
         """Sends a row of scores to the loggers.
 
-        Trainer.log() is avoided, because it would cancel this step's own log and, in TRL, consume its pending metrics.
+        Trainer.log() would reset `control.should_log`, and so suppress the Trainer's own log for this step. In TRL it
+        would also consume the accumulated metrics.
         """
         state.log_history.append({**row, "step": state.global_step})
         self._trainer.callback_handler.on_log(
@@ -420,7 +421,7 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # mypy does not see t
                 self._is_saved_by_trainer or self.ema.is_saved_together or (self._has_adapter and self.ema.is_sharded)
             )
             if needs_all_ranks:
-                self.save(partial)  # Do not retry with on_any_mount(), because the other ranks join in only once.
+                self.save(partial)  # No on_any_mount() here: a retry would repeat collectives on this rank alone.
             else:
                 on_any_mount(partial, self.save)
             torch.save(extras, partial / _EXTRAS)
@@ -472,7 +473,8 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # mypy does not see t
     def _is_saved_by_trainer(self) -> bool:
         """Whether the EMA is saved by swapping it into the model and calling the overridden saving methods.
 
-        That is never done for a sharded model, for which they may write nothing, or the optimizer's master weights.
+        This is never done for a sharded model, where those methods may write nothing, or may write the optimizer's
+        master weights instead of the swapped-in EMA.
         """
         return self._saves_in_own_way and not self._running().is_sharded
 

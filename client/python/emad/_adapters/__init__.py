@@ -1,4 +1,4 @@
-"""The classes of emad.torch. Each adapts an Engine (../_ema/) to the interface of a third-party class, its "original".
+"""The classes of emad.torch. Each wraps an Engine (../_ema/) in the API of a third-party EMA class, "the original".
 
-adapter.py has the methods that all of them share, and for_callbacks.py has the EMA that the callbacks use.
+adapter.py defines their shared methods, and for_callbacks.py the EMA class for Lightning and Transformers.
 """

@@ -22,7 +22,7 @@ class Adapter:
 
     _engine: Engine
     _uncalled: tuple[str, ...] = ()
-    """Members that the replaced third-party class calls in its update. emad never does, so overrides have no effect."""
+    """Members that the third-party class uses in its update. emad never uses them, so overriding has no effect."""
 
     @property
     def name(self) -> str:
@@ -113,7 +113,7 @@ class Adapter:
         return self._engine.new_scores()
 
     def close(self) -> None:
-        """Ends the registration and frees its memory. It logs how many updates were not averaged, if any.
+        """Stops updating the EMA and frees the staging memory. Logs how many updates were not averaged, if any.
 
         The daemon keeps the EMA, and this object can still read, swap and save it. If the daemon no longer has that
         version, a read raises ``emad.NoVersionError``. A state that you load stays in this process, and updates raise
@@ -135,7 +135,7 @@ class Adapter:
 
     @property
     def _client(self) -> Client:
-        """The daemon's Client. Scripts written for earlier releases of emad use this attribute."""
+        """The connection to the daemon. Kept for scripts written for earlier releases of emad."""
         return self._engine.client
 
     def _on_result(self) -> None:
@@ -144,7 +144,7 @@ class Adapter:
     def _warn_of_overrides(self) -> None:
         """Warns if a member in `_uncalled` is overridden. Call it in each update, as scripts may patch at any time."""
         own, kind = self.__dict__, type(self)
-        # Use the class's own dict where possible, because getattr() is slow for missing attributes.
+        # For emad's own classes, look only in the class's __dict__, because getattr() is slow for missing attributes.
         defined = vars(kind) if kind.__module__ == "emad.torch" else None
         for name in self._uncalled:
             member = own.get(name) or (getattr(kind, name, None) if defined is None else defined.get(name))

@@ -109,8 +109,8 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
             self._own = OwnFunction(
                 model, device, {"multi_avg_fn" if avg_fn is None else "avg_fn": function}, self.use_buffers
             )
-        # With a custom avg_fn, `_own` keeps a local average. It matches the daemon's EMA as long as this value equals
-        # Engine.generation, which a load increments. -1 means that it is out of sync.
+        # With a custom avg_fn, `_own` computes the average in this process. It is in sync with the daemon's EMA while
+        # this value equals Engine.generation, which increases when a state is loaded. -1 means out of sync.
         self._own_generation = -1
         self._counter, self._is_strict = Counter(), False
         # Calls such as train() and to() that are applied to `.module` once it is created.
@@ -131,7 +131,7 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         self._prefix = _MODULE  # The prefix of the keys of `.module` in the state that is being loaded.
         self._show_count()
         self.register_load_state_dict_post_hook(AveragedModel._end_loading)  # type: ignore[no-untyped-call]
-        self._modules.setdefault("module", None)  # The submodule is created at its first use.
+        self._modules.setdefault("module", None)  # `.module` is created lazily, at its first use.
         self.__dict__["_modules"] = self._children = Table(self._modules.items(), self._engine.averaged.wake)
 
     @in_each_step
@@ -195,15 +195,15 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         return self._changed(lambda module: module._apply(fn), whole, object())  # type: ignore[no-untyped-call]
 
     def _changed(self, later: Callable[[torch.nn.Module], Any], now: Callable[[], Any], kind: object) -> AveragedModel:
-        """Applies a change such as train() or to() by calling `now`, without creating `.module`.
+        """Applies a change such as train() or to() without forcing `.module` to be created.
 
-        If `.module` does not exist yet, `later` is applied to it at its creation. It replaces any pending change of the
-        same `kind`.
+        `now` is called at once. If `.module` does not exist yet, `later` is queued to run on it when it is created,
+        replacing any queued change of the same `kind`.
         """
         try:
             if self._engine.averaged.existing is None:
                 self._changes[kind] = later
-                # Use a plain dict for now, because reading `_children` would create `.module`.
+                # Switch to a plain dict temporarily, because iterating over `_children` would create `.module`.
                 self.__dict__["_modules"] = dict(dict.items(self._children))
             now()
             self.__dict__["_modules"] = self._children
@@ -364,7 +364,7 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         Original.__setstate__(self, state)  # type: ignore[no-untyped-call]
 
     def _load_from_state_dict(self, state_dict: Any, prefix: str, local_metadata: Any, *others: Any) -> None:
-        """Starts a load. PyTorch calls this first when a parent module loads a state."""
+        """Records the entries for `.module`. PyTorch calls this even when a parent module loads the state dict."""
         if self._loading is None:
             self._adopt(self._engine.averaged.temporary())
             values = _inside(state_dict, prefix)
@@ -425,8 +425,8 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
     def _parts_of(self, model: torch.nn.Module, options: Options, setup: Setup) -> tuple[ModuleSource, Setup]:
         """Returns the Engine's weight source and setup, adjusted for `use_buffers`.
 
-        The option is passed as the schedule's key `use_buffers` if the schedule has that key, and otherwise as rules
-        about which tensors to average or copy.
+        If the schedule accepts a `use_buffers` setting, that is used. Otherwise the same effect is achieved by choosing
+        explicitly which tensors are averaged and which are copied.
         """
         schedule, copies_buffers = setup.schedule.specification, False
         sets_use_buffers = self._own is None and ("use_buffers=" not in schedule or self.use_buffers)
@@ -455,14 +455,14 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
             if self._own_generation != engine.generation and engine.counted:
                 engine.averaged.refreshed()
                 own.take(engine.averaged.tensors())
-                # After a resume the EMA may be ahead of training. The daemon then skips this update.
+                # A resumed EMA may already include this step, in which case the daemon ignores the update.
                 is_skipped = engine.averaged.step > engine.updates
             # Mark the local average as out of sync, because Ctrl-C may interrupt the function halfway.
             self._own_generation = -1
-            # This block restores the grad mode if Ctrl-C keeps a torch.no_grad() inside the function from exiting.
+            # Ctrl-C can stop a torch.no_grad() in the custom function from exiting, so restore the grad mode here.
             with torch.set_grad_enabled(torch.is_grad_enabled()):
                 own.update(model, engine.counted)
-            # Restore infinite buffers, such as masks, which the custom avg_fn has turned into NaN.
+            # Averaging turns the infinities in buffers such as attention masks into NaN, so copy those from the model.
             if self.use_buffers and self._infinite:
                 masks = [place for place in Places(unwrap(model)).places if name_of(place) in self._infinite]
                 Carrier().carry(None, masks, own.module)
@@ -472,7 +472,7 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
     def _prepare_own(self, own: OwnFunction, model: torch.nn.Module) -> bool:
         """Prepares the engine to push the custom avg_fn's local average, and returns whether that succeeded.
 
-        The trained model goes first, because its weights decide whether a stored run is resumed.
+        The engine must see the trained model first, because its weights decide whether a stored run is resumed.
         """
         engine = self._engine
         return (not engine.is_pending or engine.prepare(model)) and engine.prepare(own.module)
@@ -481,7 +481,7 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         self._counter.show(buffers_of(self)["n_averaged"], self._engine.counted)
 
     def _apply_assigned_count(self) -> None:
-        """Applies a value that the script has set in n_averaged. torchvision resets it to 0 during the warm-up."""
+        """Adopts a count that the script wrote to n_averaged. torchvision, for example, zeroes it during warm-up."""
         engine = self._engine
         count = self._counter.assigned(buffers_of(self)["n_averaged"], may_wait=engine.is_pending)
         if count is None:

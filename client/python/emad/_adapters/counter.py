@@ -8,7 +8,7 @@ import torch
 
 
 def buffers_of(module: torch.nn.Module) -> dict[str, Any]:
-    """Returns the module's buffer dict. Using it in each update is faster than nn.Module's attribute lookup."""
+    """Returns `_buffers`, which is faster to index in each update than going through nn.Module.__getattr__."""
     return module._buffers
 
 
@@ -30,8 +30,8 @@ class Counter:
     def assigned(self, buffer: torch.Tensor, may_wait: bool) -> int | None:
         """Returns the value that the script has written into the buffer since show(), or None.
 
-        Writes through `.data` do not change the version counter. On a GPU they are detected only with `may_wait`,
-        because reading the value synchronizes.
+        Writes through `.data` do not bump the version counter, so only reading the value reveals them. That
+        synchronizes a GPU, so a GPU buffer is read for this purpose only if `may_wait` is set.
         """
         known, version = self._mark
         is_overwritten = buffer is not known or (version is not None and buffer._version != version)

@@ -1,8 +1,7 @@
 """A drop-in replacement for diffusers' EMAModel.
 
-Scripts often create it from a second copy of the model before the optimizer exists, and create another one just to read
-a checkpoint. So it keeps its values in this process, like the original, until the first step() shows which parameters
-are trained.
+Scripts often construct an EMAModel from a copy of the model, or only to read a checkpoint. The constructor therefore
+cannot always know which parameters are trained. Until the first step() reveals them, the EMA stays in this process.
 """
 
 from __future__ import annotations
@@ -60,8 +59,8 @@ _SCALARS: dict[str, Any] = {
     "decay": _NUMBER, "min_decay": _NUMBER, "optimization_step": int, "update_after_step": int, "use_ema_warmup": bool,
     "inv_gamma": _NUMBER, "power": _NUMBER,
 }  # fmt: skip
-# For each EMAModel that is not registered with the daemon yet, the check that warns if the script never calls step().
-# It is not an attribute, because such an EMAModel must stay picklable.
+# Maps each EMAModel that is not yet registered with the daemon to a check that warns if step() is never called. The
+# check is not stored on the EMAModel, which must stay picklable until it is registered.
 _unregistered: weakref.WeakKeyDictionary[EMAModel, MissingUpdate] = weakref.WeakKeyDictionary()
 
 
@@ -97,7 +96,7 @@ class EMAModel(LateAdapter):
     _module_name = "ParameterList"  # The model's name in a generated run name, if `model_cls` is not given.
     _uncalled = ("get_decay",)
     _shadows: ShadowList
-    # The module's tensors that are not in the parameter list. Pickles from earlier releases need this default.
+    # Describes the tensors of `module` that are not in `parameters`. The class-level default is for older pickles.
     _lacks: Mapping[str, Any] | None = None
 
     def __init__(
@@ -370,7 +369,7 @@ class EMAModel(LateAdapter):
         self._notify_unregistered(MissingUpdate.on_load)
 
     def close(self) -> None:
-        """Ends the registration and frees its memory. The daemon keeps the EMA."""
+        """Stops updating the EMA and frees the staging memory. The daemon keeps the EMA."""
         super().close()
         self._notify_unregistered(MissingUpdate.finish)
 
@@ -422,7 +421,7 @@ class EMAModel(LateAdapter):
             call_when_freed(model, weakly(self._release))
 
     def _release(self) -> None:
-        """Drops the references to the parameters when the script has freed the model, as diffusers keeps none."""
+        """Releases the parameters once the script has freed the model. diffusers' class does not keep them alive."""
         self._trained = self._trained and self._trained._replace(module=ParameterList(), parameters=())
 
     def _trained_of(self, module: torch.nn.Module, parameters: Sequence[torch.Tensor]) -> _Trained:
@@ -457,7 +456,7 @@ class EMAModel(LateAdapter):
 
 
 class ParameterList(torch.nn.Module):
-    """A container module for a list of parameters."""
+    """Wraps a list of parameters in a module, which the engine needs."""
 
 
 class _Local:
@@ -515,7 +514,7 @@ def _specification(ema: Any) -> str:
     return _formatted(settings, bool(ema.foreach))
 
 
-@functools.lru_cache(16)  # This is cached because it is called in every step.
+@functools.lru_cache(16)  # Called in every step.
 def _formatted(settings: tuple[float, ...], is_fused: bool) -> str:
     text = "diffusers:decay={!r},min_decay={!r},after={},warmup={},gamma={!r},power={!r},exact=1".format(*settings)
     return text + (",form=sub-fused" if is_fused else "")

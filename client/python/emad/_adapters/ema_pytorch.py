@@ -117,7 +117,7 @@ class EMA(LateAdapter, torch.nn.Module):
         **options: Any,
     ) -> None:
         torch.nn.Module.__init__(self)
-        unwrap(model)  # This raises TypeError if the model is not a module.
+        unwrap(model)  # Raises TypeError if the model is not a module.
         self._stages, model = model if is_stage_list(model) else None, as_module(model)
         self.beta, self.update_after_step, self.update_every = beta, update_after_step, update_every
         self.inv_gamma, self.power, self.min_value, self.is_frozen = inv_gamma, power, min_value, beta == 1
@@ -131,13 +131,13 @@ class EMA(LateAdapter, torch.nn.Module):
         self.online_model: Any = model if include_online_model else [model]
         self.register_buffer("initted", torch.tensor(False))
         self.register_buffer("step", torch.tensor(0))
-        # Copy the weights only every `update_every` steps, unless another schedule needs the steps in between.
+        # Copy the weights only every `update_every` steps, unless one of the options below may need the other steps.
         every = {} if any(map(options.get, ("profiles", "schedule", "posthoc"))) else {"every": int(update_every)}
         self._options = options_of(self, {**every, **options})
         # Copies of the tensors named by `ignore_names`, `ignore_startswith_names` and `param_or_buffer_names_no_ema`.
-        # They are pushed in place of the model's tensors, so that their EMA changes only when _hold() refreshes them.
+        # The daemon receives these instead of the model's tensors, and only _hold() refreshes them.
         self._held: dict[str, torch.Tensor] = {}
-        # For each tensor in `_held`, its attribute path in the model and whether it is ignored.
+        # For each tensor in `_held`, its attribute path in the model and whether an `ignore_*` option names it.
         self._unaveraged: dict[str, tuple[list[str], bool]] = {}
         self._shadow = _Shadow()
         # The state that is being loaded, kept from _load_from_state_dict() until _finish_loading().
@@ -146,8 +146,8 @@ class EMA(LateAdapter, torch.nn.Module):
         self._counter, self._flag, self._settings = Counter(), Counter(), self._assignable()
         self._counter.show(self.step, 0)
         self._flag.show(self.initted, False)
-        # The progress of update_model_with_ema(), so that it can continue after Ctrl-C: the number of completed calls,
-        # the index of the next tensor, and that tensor's new values.
+        # Lets update_model_with_ema() continue after Ctrl-C: (number of completed calls, index of the next tensor to
+        # write, that tensor's new values).
         self._move: tuple[int, int, torch.Tensor | None] = (
             0,
             0,
@@ -162,7 +162,7 @@ class EMA(LateAdapter, torch.nn.Module):
             self.init_ema(self._given.pop())
 
     def init_ema(self, ema_model: torch.nn.Module | None = None) -> None:
-        """Registers the EMA. The constructor does that, unless ``lazy_init_ema`` is set.
+        """Registers the EMA with the daemon. The constructor does so unless ``lazy_init_ema`` is set.
 
         Args:
             ema_model: The module that is to hold the EMA. By default, a copy of the model.
@@ -193,7 +193,7 @@ class EMA(LateAdapter, torch.nn.Module):
 
     @property
     def ema_model(self) -> Any:
-        """The module with the EMA's weights, or None before a lazy start. Writing into it changes the EMA."""
+        """The module with the EMA's weights, or None while initialization is deferred. Writes change the EMA."""
         return None if self._started is None and not self._can_start() else self._shadow.get(self._engine)
 
     @ema_model.setter
@@ -408,7 +408,7 @@ class EMA(LateAdapter, torch.nn.Module):
             self.__dict__["_settings"] = settings
 
     def _apply_assigned_count(self) -> bool:
-        """Applies a `step` that the script has set.
+        """Adopts a value that the script has written to the `step` buffer as the update count.
 
         Returns whether the script has cleared `initted`, in which case the next update copies the model.
         """
@@ -451,7 +451,7 @@ class EMA(LateAdapter, torch.nn.Module):
         return self._is_ignored(name) or name in self.param_or_buffer_names_no_ema
 
     def _hold(self, ignored: bool) -> None:
-        """Copies the model's `param_or_buffer_names_no_ema` tensors to `_held`, and with `ignored` the ignored ones.
+        """Refreshes `_held` from the model. Tensors named by `ignore_*` options are skipped unless `ignored` is set.
 
         The daemon receives these copies instead of the model's tensors, so their EMA is constant between calls.
         """
@@ -502,7 +502,7 @@ class EMA(LateAdapter, torch.nn.Module):
         layout.update((prefix_of_ema + name, value) for name, value in values.items())
         for name, version in getattr(values, "_metadata", {}).items():
             getattr(layout, "_metadata", {})[(prefix_of_ema + name).rstrip(".")] = version
-        # For a sharded model, save the other profiles under a key, because distributed checkpoints drop `_metadata`.
+        # Distributed checkpoints drop `_metadata`, so a sharded model saves its additional EMA profiles under a key.
         if engine.topology.plan is not None and state.others:
             layout[prefix + states.KEY] = states.extras_of(state)
         elif hasattr(layout, "_metadata"):
@@ -559,7 +559,7 @@ class EMA(LateAdapter, torch.nn.Module):
         )
 
     def _dropped(self, names: Sequence[str]) -> list[str]:
-        """Returns those of `names` that the schedule drops, and that the EMA's state dicts therefore lack."""
+        """Returns the `names` that the schedule excludes from the EMA and from its state dict."""
         dropped = self._engine.dropped() if names else ()
         return [name for name in names if canonical_name(name) in dropped]
 
@@ -573,7 +573,8 @@ class EMA(LateAdapter, torch.nn.Module):
                 self._show_count()
                 return
             try:
-                # Try all keys first, because the model's own load_state_dict() may accept unexpected ones.
+                # Try with all keys first, because the model's own loading code may accept unknown ones, such as old
+                # names.
                 engine.reconfigure(state=state)
             except ManifestError:
                 if not loaded.surplus:
@@ -590,13 +591,11 @@ class EMA(LateAdapter, torch.nn.Module):
 
 
 class _Loaded(NamedTuple):
-    """A state that is being loaded."""
-
     state: states.State
     surplus: list[str]
     """The keys in the state that the model does not have."""
     errors: list[str]
-    """PyTorch's list of error messages, to which it appends until the whole model has been loaded."""
+    """The `error_msgs` list of load_state_dict(). PyTorch appends to it until the whole model is loaded."""
 
 
 class _Shadow:
@@ -630,7 +629,7 @@ class _Shadow:
             change(self._module)
 
     def take(self, module: torch.nn.Module) -> None:
-        """Uses the user's own module as it is, and discards the pending changes."""
+        """Adopts a user-supplied module as ``ema_model``, and discards the queued train() and to() calls."""
         self._changes.clear()
         self._module = module
 

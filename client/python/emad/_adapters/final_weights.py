@@ -17,7 +17,8 @@ from .for_callbacks import CallbackEMA
 class FinalWeights:
     """Keeps a model's raw (not averaged) weights in CPU memory after training, and can put them back temporarily.
 
-    Otherwise the model holds the EMA. Changes that other hooks make to it, such as pruning, are preserved.
+    Outside paused(), the model holds the EMA weights. Changes that other hooks make to them, such as pruning, are
+    preserved.
     """
 
     def __init__(self, ema: CallbackEMA, model: torch.nn.Module, keeps_raw: bool) -> None:

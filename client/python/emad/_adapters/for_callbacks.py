@@ -38,8 +38,8 @@ class CallbackEMA(ModelEMA):
 
     def __init__(self, model: torch.nn.Module, **options: Any) -> None:
         super().__init__(model, **options)
-        # Unlike ModelEMA, give a frozen `teacher_model` ordinary state dict keys. The callbacks load whichever keys a
-        # checkpoint has, so older checkpoints still work.
+        # ModelEMA leaves a frozen `teacher_model` child out of the state dict's keys, but this class includes it. Older
+        # checkpoints without those keys still load, because the callbacks load whichever keys are present.
         self._unlisted = ()
         self._options, self._registered = options, _Tensors(model, self._trainable_only)
 
@@ -62,11 +62,11 @@ class CallbackEMA(ModelEMA):
         self._engine.every.load(chosen)
 
     def modes_of(self, model: torch.nn.Module) -> Modes:
-        """Returns a helper that puts layers into training mode to write their weights. In eval mode LoRA is merged."""
+        """Returns a helper that switches layers to training mode, which unmerges LoRA, while weights are written."""
         return self._engine.modes_of(model)
 
     def extras(self, is_saved: bool, with_values: bool = False) -> dict[str, Any]:
-        """Returns what a checkpoint needs besides the main EMA: update counts, the run's ids and the other profiles.
+        """Returns what a checkpoint needs besides the main EMA: update counts, run ids and any additional EMA profiles.
 
         All ranks of a sharded model must call it. The rank that writes the checkpoint passes `is_saved`, and only it
         gets a result. `with_values` adds the main EMA in full precision under the key "values".
@@ -117,8 +117,8 @@ class CallbackEMA(ModelEMA):
     def following(self, model: torch.nn.Module, optimizer: Any) -> CallbackEMA:
         """Returns this EMA, or a new one that replaces it if the model's tensors have changed, as after pruning.
 
-        All ranks must call it before each update. Creating the new EMA is a collective, so they must detect the change
-        at the same step.
+        All ranks must call it before each update. They must see the change at the same step, because constructing the
+        new EMA is a collective operation.
         """
         changed = self._registered.changed_in(model)
         if not changed:
@@ -128,7 +128,7 @@ class CallbackEMA(ModelEMA):
             "another shape start from their current values; the others keep their EMA.",
             ModelWarning,
         )
-        # The new EMA takes over the name once it is registered. If its constructor raises, this EMA is unchanged.
+        # The new EMA replaces this one under the same name at the daemon. If construction fails, this one is intact.
         successor = type(self)(
             model,
             **{**self._options, "name": self.name, "optimizer": optimizer, "resume": "adapt", "updates": self.updates},

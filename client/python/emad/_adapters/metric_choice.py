@@ -33,7 +33,7 @@ def is_counter(name: str) -> bool:
         return True
     if _TIMING.search(words):
         return True
-    # Names such as "total_loss" and "bits_per_token" are not counters, because they contain a well-known metric.
+    # "total_loss" and "bits_per_token" match _COUNTER too. Exclude names that contain a well-known quality metric.
     return bool(_COUNTER.search(words) and _scores.guess(name) == EMAD_SCORE_BY_NAME)
 
 
@@ -54,7 +54,7 @@ class MetricChoice:
     def choose(
         self, metrics: Mapping[str, Value], monitored: Mapping[str, bool]
     ) -> tuple[dict[str, Value], dict[str, bool]]:
-        """Returns the metrics to store, and for each with a known direction whether lower is better.
+        """Returns the metrics to store, and a dict of whether lower is better for each metric where that is known.
 
         `monitored` maps the metrics that drive checkpointing or early stopping to whether lower is better.
         """
@@ -80,7 +80,7 @@ class MetricChoice:
         return name, name.removeprefix(self._prefix)
 
     def _take_place(self, name: str, monitored: Mapping[str, bool]) -> bool:
-        """Returns whether the run can store this metric. Room is reserved for monitored metrics not yet logged."""
+        """Claims one of the run's limited metric slots, or returns False. Monitored metrics have slots reserved."""
         if name in self._stored:
             return True
         awaited = monitored.keys() - {key for one in (name, *self._stored) for key in self._spellings(one)}
@@ -95,7 +95,7 @@ class MetricChoice:
         return False
 
     def check(self) -> None:
-        """Warns once of names in the options that no validation has logged, which are probably misspelt."""
+        """Warns once if `metrics` or `lower` names a metric that was never logged, which is probably a typo."""
         if self._offered and self._unseen:
             warn(
                 f"no validation has logged {sorted(self._unseen)}; the metrics are {list(self._offered)}", MetricWarning

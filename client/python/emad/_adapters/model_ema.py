@@ -98,8 +98,8 @@ class ModelEMA(ModuleAverage):
         decay: The largest decay.
         updates: How many updates there have been already.
         tau: The length of the warm-up, in updates. The default suits runs of 20,000 updates or more.
-            If the default keeps the EMA far shorter than ``decay`` and the run allow, emad suggests a ``tau``. It warns
-            at ``save()`` or ``score()`` if ``decay`` is given, and otherwise logs a line at the end.
+            If the default is much too long for the run, emad suggests a ``tau``: in a warning at ``save()`` or
+            ``score()`` if ``decay`` is given, and otherwise in a log line at the end.
         optimizer: See below.
         name: See below.
 
@@ -133,8 +133,8 @@ class ModelEMA(ModuleAverage):
         source.holder = weakref.ref(self)
         style = ShadowStyle(functools.partial(_prepared, self._attributes))
         self._engine = Engine(source, given, self._setup_of(Setup(self._schedule_of(unwrap(model), given), style)))
-        # state_dict() has no keys for a frozen child named `teacher_model`. Earlier releases saved none, and a
-        # distributed checkpoint fails to load if it lacks a key.
+        # state_dict() adds no keys for a frozen child named `teacher_model`. Checkpoints from earlier releases lack
+        # such keys, and torch.distributed.checkpoint fails to load if a key that it expects is missing.
         self._unlisted = source.unlisted
         self._warm_up = WarmUpCheck(self, self.name, self._decay, self.tau, has_decay=not isinstance(decay, Default))
         has_default_tau = isinstance(tau, Default) and given.own_schedule is None
@@ -170,7 +170,7 @@ class ModelEMA(ModuleAverage):
             self._engine.expect_no_update()
 
     def close(self) -> None:
-        """Ends the registration and frees its memory. The daemon keeps the EMA."""
+        """Stops updating the EMA and frees the staging memory. The daemon keeps the EMA."""
         super().close()
         self._warm_up.finish()
 
@@ -301,8 +301,8 @@ class ModelEMA(ModuleAverage):
     def _schedule_of(self, module: torch.nn.Module, options: Options) -> Schedule:
         own, yolo = options.own_schedule, f"yolo:decay={self._decay!r},tau={self.tau!r}"
         if own is None:
-            # Ultralytics 8.4 averages with lerp (form=fused). Runs that earlier releases stored without it may resume
-            # too.
+            # Ultralytics 8.4 averages with lerp (form=fused). Also accept the plain schedule, so that runs stored by
+            # earlier releases can be resumed.
             return Schedule(f"{yolo},form=fused", (yolo,), True) if rounds_fused(module) else Schedule(yolo, (), True)
         pairs = _library.schedule(own.partition(";")[0]).partition(":")[2].split(",")
         given = {"decay": (self._decay, DECAY), "tau": (self.tau, TAU)}

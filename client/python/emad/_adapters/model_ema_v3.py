@@ -114,8 +114,8 @@ class ModelEmaV3(AveragedModel):
 
         Args:
             model: The model, with or without its wrappers.
-            step: The number of steps including this one; 0 counts as 1. An update that skips ahead to another decay
-                takes longer. Without ``step`` the decay is constant from the first call on.
+            step: The number of steps including this one; 0 counts as 1. The call is slower if ``step`` jumps and the
+                decay changes as a result. Without ``step`` the decay is constant from the first call on.
 
         Raises:
             emad.ManifestError: The model no longer has the EMA's tensors.
@@ -127,8 +127,8 @@ class ModelEmaV3(AveragedModel):
         has_own_schedule = engine.options.own_schedule is not None
         is_other = not has_own_schedule and step != following and self._decay_at(step) != self._decay_at(following)
         schedule = updates = None
-        # Always set the schedule at the first update. The current one may be a stored run's constant decay, which would
-        # be lost if a loaded state then started a new run.
+        # Always set the schedule explicitly at the first update. A constant decay may only have been inherited from the
+        # stored run, and would be lost if loading a state then started a new run.
         is_undecided = engine.is_pending or (step is None and not self._is_counting)
         sets_schedule = is_other or (is_undecided and not has_own_schedule)
         if sets_schedule:

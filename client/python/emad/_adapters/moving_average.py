@@ -258,7 +258,7 @@ class ExponentialMovingAverage(Adapter):
             raise foreign_state("ExponentialMovingAverage", "'decay', 'num_updates' and 'shadow_params'", state_dict)
         decay, count = _checked(state_dict["decay"]), state_dict["num_updates"]
         shadows = self._as_many(state_dict["shadow_params"], "shadows in the state")
-        # Use the EMA's tensors as shape references for parameters that have been freed.
+        # If a parameter has been freed, check the shape against its EMA tensor instead.
         chosen = [
             self.shadow_params[index] if one is None else one for index, one in enumerate(self._parameters.alive())
         ]
@@ -301,7 +301,7 @@ class ExponentialMovingAverage(Adapter):
         return holder
 
     def _reshard(self) -> None:
-        """Frees the all-gathered weights that FSDP2 keeps after a forward pass, which a swap would not update."""
+        """Frees FSDP2's all-gathered weights, which would go stale when other values are written to the shards."""
         module = self._module() if self._module is not None else None
         if module is not None:
             reshard(module)

@@ -27,16 +27,16 @@ class WarmUpCheck:
     """Warns at most once if the warm-up is too long: at save() or score(), or else at close() or program exit."""
 
     def __init__(self, ema: object, name: str, decay: float, tau: float, *, has_decay: bool) -> None:
-        """`has_decay` means that the script has passed `decay`, and so expects the corresponding averaging length."""
+        """`has_decay` is whether the script passed `decay`, and so expects an average over 1 / (1 - decay) updates."""
         self._name, self._decay, self._tau, self._has_decay = name, decay, tau, has_decay
         self.updates = 0
         """The update count after the latest update(). It stays 0 in a script that only reads the EMA."""
         self._finalizer = weakref.finalize(ema, self._check)
 
     def on_result(self) -> None:
-        """Reports after save() or score() that the warm-up has kept the EMA far shorter than the `decay` given.
+        """Called after save() or score(). Warns if the EMA spans far fewer updates than an explicit `decay` implies.
 
-        The report cannot wait for the end of the process, because a notebook may never exit.
+        The warning is not deferred to program exit, because a notebook may never exit.
         """
         warns_now = self._has_decay and self._finalizer.alive and self._is_too_short()
         if warns_now:
@@ -48,11 +48,10 @@ class WarmUpCheck:
         self._finalizer()
 
     def cancel(self) -> None:
-        """Turns the check off."""
         self._finalizer.detach()
 
     def _check(self) -> None:
-        # Skip the check if an exception has ended the run, because it was probably meant to be longer.
+        # Do not warn after a crash. The run was cut short, so `tau` may well suit its intended length.
         has_crashed = sys.exc_info()[0] is not None or (
             program_ends() and hasattr(sys, "last_value") and not hasattr(sys, "ps1")
         )
@@ -62,7 +61,7 @@ class WarmUpCheck:
             self._report()
 
     def _lengths(self) -> tuple[float, float]:
-        """Returns the number of updates that the EMA should average over, and the number that it currently does."""
+        """Returns the averaging length, 1 / (1 - decay), for the final decay and for the current warm-up decay."""
         return 1 / (1 - self._decay), 1 / (1 - self._decay * (1 - math.exp(-self.updates / self._tau)))
 
     def _is_too_short(self) -> bool:

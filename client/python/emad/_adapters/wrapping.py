@@ -40,7 +40,7 @@ class LateAdapter(Adapter):
         return [] if self._started is None else super().new_scores()
 
     def close(self) -> None:
-        """Ends the registration and frees its memory. The daemon keeps the EMA."""
+        """Stops updating the EMA and frees the staging memory. The daemon keeps the EMA."""
         if self._started is not None:
             super().close()
 
@@ -68,7 +68,8 @@ def start_engine(
 ) -> Engine:  # fmt: skip
     """Starts an engine whose main profile uses the schedule in `setup`, which overrides the options.
 
-    `kind` replaces the model's class name in a generated run name. `lacks` describes the tensors that are left out.
+    `kind` replaces the model's class name in a generated run name. `lacks` describes the model's tensors that the EMA
+    omits.
     """
     profiles = {name: one for name, one in (options.profiles or {}).items() if name != options.profile}
     options = dataclasses.replace(options, schedule=setup.schedule.specification, profiles=profiles)

@@ -1,4 +1,4 @@
-"""Re-exports the class that older pickles of an EMAModel before its first step refer to."""
+"""Re-exports _Local for older pickles of an EMAModel that was saved before its first step()."""
 
 from .._adapters.diffusers import _Local
 

@@ -25,8 +25,8 @@ is_exporting: Callable[[], bool] = getattr(
 """Returns whether torch.export is tracing. Before PyTorch 2.7, a strict export looks the same as torch.compile."""
 
 if hasattr(_compiler, "is_exporting") and torch.__version__ < (2, 13):
-    # These versions treat is_exporting() as True under torch.compile too, so a compiled EMA module would never be
-    # refreshed. Evaluate the real function while tracing instead.
+    # Before PyTorch 2.13, Dynamo replaces is_exporting() by True even under torch.compile, so a compiled EMA module
+    # would never be refreshed. assume_constant_result() makes Dynamo call the real function instead.
     is_exporting = _compiler.assume_constant_result(lambda: _compiler.is_exporting())
 
 _REASON = "it asks emad's daemon. To have an averaged module as one graph, compile a copy of it: copy.deepcopy(ema.ema)"
@@ -39,7 +39,7 @@ def uncompiled(function: Function) -> Function:
     def call(*arguments: Any, **options: Any) -> Any:
         return (getattr(function, "_emad_uncompiled", None) or _disabled(function))(*arguments, **options)
 
-    # Disable compilation now if possible, so that the error of torch.compile(fullgraph=True) includes _REASON.
+    # Apply torch.compiler.disable() early, so that the error of torch.compile(fullgraph=True) includes _REASON.
     _disabled(function)
     return call  # type: ignore[return-value]
 
@@ -47,7 +47,7 @@ def uncompiled(function: Function) -> Function:
 def _disabled(function: Any) -> Any:
     known = getattr(function, "_emad_uncompiled", None)
     if known is None:
-        # Importing Dynamo takes a second, which programs that compile nothing should not pay.
+        # If Dynamo is not imported, nothing is being compiled. Do not import it here, because that takes a second.
         if "torch._dynamo" not in sys.modules:
             return function
         disable = torch.compiler.disable if hasattr(torch, "compiler") else torch._dynamo.disable

@@ -21,8 +21,7 @@ _WRAPPERS_MAX = 16  # rebind() follows at most this many nested wrappers of a fu
 
 
 def copy_module(module: torch.nn.Module, known: dict[int, Any]) -> torch.nn.Module:
-    """Returns a deep copy of a model, even if it holds objects that copy.deepcopy() refuses, such as activations or
-    locks.
+    """Deep-copies a model, even if it holds objects that copy.deepcopy() rejects, such as activations or locks.
 
     `known` is like deepcopy's memo: it maps the id of an object in the model to its replacement in the copy.
     """
@@ -38,7 +37,7 @@ def copy_module(module: torch.nn.Module, known: dict[int, Any]) -> torch.nn.Modu
 
 
 def copy_structure(module: torch.nn.Module, known: dict[int, Any]) -> torch.nn.Module:
-    """Like copy_module(), but never modifies the copy's tensors, so `known` may hold tensors of the original model."""
+    """Like copy_module(), but leaves expanded tensors as they are, so `known` may share tensors with the original."""
     # Each layer has a dozen empty hook dicts, which would take most of deepcopy()'s time. Copy them directly.
     attributes = (one for inner in layers_in(module) for one in vars(inner).values())
     tables = (one for one in attributes if type(one) in (OrderedDict, set) and not one)

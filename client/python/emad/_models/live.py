@@ -21,7 +21,7 @@ from .members import layers_in
 from .modules import canonical_name
 
 Wake = Callable[..., None]
-"""A callback that refreshes the EMA module before it is read. It is called with True before a forward pass."""
+"""A callback that refreshes the EMA module. It gets True before a forward pass, and no argument for other reads."""
 
 _Plain: Any = type(torch.nn.Module()._parameters)  # This is dict, or OrderedDict in older PyTorch versions.
 

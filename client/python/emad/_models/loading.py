@@ -1,7 +1,9 @@
 """Maps a state_dict to a model's current tensor names and shapes, by loading it into a copy of the model.
 
 A model's loading code may accept old names of layers that were since renamed or parametrized, and may tolerate missing
-keys. `_metadata` must be preserved, because PyTorch treats a state_dict without it as one from old module versions.
+keys. `_metadata` must be preserved: without it, PyTorch assumes that old versions of the layers saved the state.
+
+A tensor's "canonical name" is its key without the parts that wrappers add, such as `module.` and `_orig_mod.`.
 """
 
 from __future__ import annotations
@@ -71,7 +73,6 @@ def versions_of(module: torch.nn.Module) -> dict[str, Any]:
 
 
 def with_values(state: Any, values: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns a shallow copy of a state_dict, updated with `values`."""
     made: dict[str, Any] = copy.copy(state)
     made.update(values)
     return made
@@ -83,7 +84,7 @@ def named_as_here(state: Mapping[str, Any], here: Mapping[str, Any]) -> dict[str
     found = OrderedDict((name if name in here else own.get(names[name], name), value) for name, value in state.items())
     versions = getattr(state, "_metadata", None)
     if versions is not None:
-        # A wrapper and the module inside it have the same unwrapped name. The module comes later, so its version wins.
+        # A wrapper and its inner module map to the same key here. The inner module is listed last, so its version wins.
         versions = {_unwrapped(name): version for name, version in versions.items()}
         names_here = (name for name in getattr(here, "_metadata", {}) if _unwrapped(name) in versions)
         found._metadata = {name: versions[_unwrapped(name)] for name in names_here}  # type: ignore[attr-defined]
@@ -110,7 +111,7 @@ def _unwrapped(name: str) -> str:
 
 
 def tensors_in(state: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns a state_dict's entries keyed by canonical name, without `_extra_state` entries."""
+    """Returns a state_dict without `_extra_state` entries, and without wrapper parts like `module.` in its keys."""
     return {name: value for name, value in by_canonical_names(state).items() if not is_extra(name)}
 
 
@@ -155,8 +156,8 @@ def loaded_by(
     """
     here = copied.state_dict()
     given = named_as_here(state, here)
-    # The model renames or converts tensors on saving, but `state` is keyed by tensor path, as in an export or an FSDP
-    # rank's state. It needs no conversion.
+    # Skip the model's loading code if it expects its own converted format, but `state` is already keyed by attribute
+    # path. That is the case for an exported EMA and for an FSDP rank's state.
     if is_by_path(state, copied) and not is_by_path(here, copied):
         return tensors_in(state)
     as_given = _saved_unchanged(here, copied, given)
@@ -175,7 +176,7 @@ def loaded_by(
         raise StateError(f"the state lacks {error}, which the model needs to load it") from error
     loaded = _tensors_of(copied)
     unexpected = [name for name in getattr(answer, "unexpected_keys", ()) if canonical_name(name) not in loaded]
-    # A hook may have added keys for tensors that the EMA excludes, so those keys are not errors.
+    # A hook may have added keys for tensors that the EMA excludes. Do not report those as unexpected.
     left_out = {canonical_name(place.name) for place in Places(module).left_out}
     unexpected = [key for key in unexpected if key not in as_given and canonical_name(key) not in left_out]
     if unexpected and not is_part:
@@ -195,9 +196,9 @@ def loaded_by(
 def _saved_unchanged(
     saved: Mapping[str, Any], module: torch.nn.Module, given: Mapping[str, Any]
 ) -> dict[str, tuple[str, Any]]:
-    """Finds the keys of `given` whose value in `saved`, the module's state_dict, is one of the module's own tensors.
+    """Finds the keys of `given` under which the module saves one of its tensors without converting it.
 
-    Returns a dict that maps each such key to the tensor's canonical name and the given value.
+    `saved` is the module's state_dict. Returns {key: (the tensor's canonical name, the value in `given`)}.
     """
     names = {memory_key(local_part(tensor)): name for name, tensor in _tensors_of(module).items()}
     alike = ((key, one) for key, one in saved.items() if is_dense(one) and is_dense(given.get(key)))
@@ -215,7 +216,7 @@ def _takes_strict(load: Any) -> bool:
 
 
 def _unwritten(loaded: Mapping[str, Any], needed: Collection[str], given: Mapping[str, Any]) -> list[str]:
-    """Returns the `needed` names whose tensors still hold the NaN from loaded_by(), rather than NaN from `given`."""
+    """Returns the `needed` tensors that still hold loaded_by()'s NaN fill. NaN loaded from `given` does not count."""
     spoiled = [name for name in loaded if name in needed and _has_nan(loaded[name])]
     if spoiled and any(map(_has_nan, given.values())):
         return [name for name in spoiled if name not in given and local_part(loaded[name]).isnan().all()]
@@ -245,7 +246,6 @@ def copy_to_load(module: torch.nn.Module, state: Mapping[str, Any], known: Mappi
 
 
 def precision_for(state: Mapping[str, Any]) -> torch.dtype:
-    """Returns float64 if the state_dict has a float64 tensor, and float32 otherwise."""
     is_double = any(getattr(value, "dtype", None) is torch.float64 for value in state.values())
     return torch.float64 if is_double else torch.float32
 

@@ -16,7 +16,7 @@ from .modules import Places, canonical_name, canonical_names
 
 
 class Masters:
-    """Holds the master weights, keyed by the canonical names of the model tensors that they replace."""
+    """Holds the master weights, keyed by the names of the model tensors that they replace, ignoring wrappers."""
 
     def __init__(self, given: Any):
         if not callable(given) and not isinstance(given, Mapping):

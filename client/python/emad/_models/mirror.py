@@ -1,7 +1,8 @@
 """Tracks the EMA module: a copy of the model that is filled with the EMA weights.
 
 Users get an ordinary module, so they may convert it (half), restructure it (fuse) or write to it (load_state_dict,
-update_bn). To detect that, the mirror records the state of the copy each time it is filled.
+update_bn). To detect such changes, Mirror records the tensors' addresses, version counters and a few values after each
+refresh.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ class Mirror:
         self._buffers: list[torch.Tensor] = []
         self._places: Places | None = None
         self._writes: list[int] = []
-        # A cache for _is_untouched(): the places, and for each tensor its dict, its key and whether it is sampled.
+        # A cache for _is_untouched(): `_places`, then parallel lists of each tensor's dict, key and is-parameter flag.
         self._quick: tuple[Places, list[Any], list[str], list[bool]] | None = None
         self._samples = Samples()
 
@@ -61,7 +62,7 @@ class Mirror:
     ) -> torch.nn.Module:
         """Adopts a copy of the model as the EMA module, and makes it call `wake` before it is read.
 
-        If an EMA module exists already, users may hold it, so that object is kept and gets the new copy's contents.
+        If an EMA module already exists, it is updated in place to match `module`, because users may hold references.
         """
         if self.module is not None:
             self.module.__dict__.clear()
@@ -86,7 +87,7 @@ class Mirror:
         return self._places.places
 
     def leave_out(self, names: Collection[str]) -> None:
-        """Makes written() ignore the named tensors, which hold the model's values. Call remember() afterwards."""
+        """Makes written() ignore these tensors, which are copied from the trained model. Call remember() afterwards."""
         if names != self._left_out:
             self._left_out, self._places = names, None
 
@@ -117,7 +118,7 @@ class Mirror:
         return [name for name in self._dtypes if not self._left_out or canonical_name(name) not in self._left_out]
 
     def ties_others(self, places: list[Place]) -> bool:
-        """Returns whether the EMA module ties two weights that are no longer tied in the trained model's `places`."""
+        """Returns whether two weights are tied in the EMA module but not in the trained model, given as `places`."""
         own = {place.name: place.found() for place in places}
         tied: dict[int, int] = {}
         pairs = ((id(place.raw()), id(own[place.name])) for place in self.places() if own.get(place.name) is not None)

@@ -1,8 +1,8 @@
 """Handles layers that derive state from their weights in eval(), such as a merged LoRA update or a cached bias.
 
-The EMA averages the weights as they are in training mode. So emad switches such layers to training mode before it
-writes to them, and their own eval() then recomputes the derived state. Layers are left alone if they inherit train()
-and eval() from PyTorch, or only set flags in them.
+The EMA averages the training-mode weights. Before emad writes the EMA into such a layer, it therefore calls train().
+Afterwards it calls eval(), which recomputes the derived state from the new weights. Layers are left alone if they
+inherit train() and eval() from PyTorch, or only set flags in them.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _FLAGS = ("training", "requires_grad", "requires_grad_")
 _WRITING = frozenset(("data", "detach", "no_grad", "inference_mode", "load_state_dict", "weight"))
 _STORING = frozenset(("setattr", "delattr", "clear", "cache_clear", "pop", "register_buffer"))
 _ADAPTER_LAYERS_MAX = 4  # An adapter has at most this many layers with parameters: a base, two factors and a scale.
-_ROUNDINGS_MAX = 4  # Merging and unmerging an adapter changes weights by at most this * eps * the largest weight.
+_ROUNDINGS_MAX = 4  # Bounds the error of merging and unmerging an adapter, in units of eps * the largest weight.
 
 Target = Any
 """Either a module or an iterable of parameters."""
@@ -47,7 +47,7 @@ class Modes:
     """Temporarily switches the layers that override train() or eval() to training mode."""
 
     def __init__(self, target: Target, kept: Collection[str] = ()) -> None:
-        """`kept` names the layers that must be in eval mode instead, because their EMA was taken in that mode."""
+        """`kept` names layers to switch to eval mode instead, because they were in eval mode during the EMA updates."""
         found = [(path, layer, path not in kept) for path, layer in own_layers(target)]
         self._layers = [one for one in found if _may_switch(one[1])]
         self._skipped = [one for one in found if not _may_switch(one[1]) and _may_write(one[1])]
@@ -77,7 +77,7 @@ class Modes:
 
     @uncompiled
     def unround(self) -> None:
-        """Restores the weights saved by remember() if they differ only by rounding from an adapter's re-merge."""
+        """Undoes the rounding error of unmerging and re-merging an adapter, using the backup from remember()."""
         for layer, tensor, before in self._merged:
             if not layer.training and is_rounded(to_cpu(tensor), before):
                 with torch.inference_mode():
@@ -132,7 +132,10 @@ class TrainedModes:
             self._has_updates = True
 
     def of(self, target: Target, updates: int) -> Modes:
-        """Returns the Modes for writing the EMA into `target`. For a loaded EMA, it assumes training mode."""
+        """Returns the Modes for writing the EMA into `target`.
+
+        If the EMA was loaded and has not been updated since, all layers are assumed to have been in training mode.
+        """
         is_known = self._has_updates or updates == 0
         return Modes(target, {path for path, _ in self._in_eval} if is_known else ())
 
@@ -167,13 +170,13 @@ def _in_eval(layers: list[tuple[str, weakref.ref[torch.nn.Module]]]) -> list[tup
 def _may_switch(layer: torch.nn.Module) -> bool:
     """Returns whether it is safe to call the layer's train().
 
-    A model wrapper whose train() has a different signature may start a training run, as Ultralytics' does.
+    If a whole model's train() does not take just `mode`, it may start a training run, as Ultralytics' YOLO does.
     """
     return list(inspect.signature(layer.train).parameters) == ["mode"] or _is_small(layer)
 
 
 def _is_small(layer: torch.nn.Module) -> bool:
-    """Returns whether a layer has as few nested submodules as an adapter, and so does not wrap a whole model."""
+    """Returns whether a layer has few enough submodules to be an adapter, such as LoRA, rather than a whole model."""
     children = list(_table(layer, "_modules").values())
     if not any(_table(child, "_modules") for child in children):
         return True
@@ -232,8 +235,8 @@ def _names_in_switches(kind: Any, helpers: frozenset[type]) -> frozenset[str]:
 def _names_in(code: types.CodeType) -> Iterator[str]:
     """Yields the names that a code object uses, and "setattr" for each assignment to an attribute or item.
 
-    It skips `training` and `requires_grad`, and attributes that are only read to reach `requires_grad` or to be
-    compared with None.
+    It skips the flags `training` and `requires_grad`. It also skips attributes that are read only to reach
+    `requires_grad` or to test for None, like `weight` in `self.weight.requires_grad = False`.
     """
     steps = list(dis.get_instructions(code))
     for step, after in zip(steps, steps[1:]):
@@ -309,6 +312,6 @@ def all_modules() -> list[torch.nn.Module]:
     for kind in kinds:  # The loop also visits the subclasses that it appends.
         kinds += type.__subclasses__(kind)
     ids, objects = set(map(id, kinds)), gc.get_objects()
-    # Filter without running Python bytecode. Otherwise another thread could run while `objects` holds references to its
-    # half-built objects.
+    # Filter in C only, so that the GIL is not released. `objects` also references objects that other threads are still
+    # building, and those threads must not run while it does.
     return list(compress(objects, map(ids.__contains__, map(id, map(type, objects)))))

@@ -16,7 +16,7 @@ from .copying import copy_module
 from .modules import Place, Places, canonical_name, canonical_names, unwrap
 
 Original = swa_utils.AveragedModel  # Bind at import, because a script may later patch in emad's class.
-SCHEDULE = "constant:decay=0;copy=*"  # With this schedule the daemon stores the latest snapshot unchanged.
+SCHEDULE = "constant:decay=0;copy=*"  # Makes the daemon store the values that it receives without averaging them.
 
 _ORIGINAL = Original(torch.nn.Module())
 
@@ -58,14 +58,15 @@ class OwnFunction:
             self._average.update_parameters(unwrap(model))
 
     def weights_at(self, model: torch.nn.Module, places: Iterable[Place]) -> list[torch.Tensor]:
-        """Returns a tensor for each of the averaged module's `places`: the model's parameter, or its own buffer."""
+        """Returns, for each of the averaged module's `places`, the matching parameter of `model`.
+
+        For a buffer, it returns the averaged module's own tensor.
+        """
         weights = dict(zip(map(id, self.module.parameters()), unwrap(model).parameters()))
         return [as_real(weights.get(id(place.raw()), place.raw())).detach() for place in places]
 
     def spoiled_by(self, model: torch.nn.Module) -> str:
-        """Returns the name of a tensor whose NaN or infinity would permanently corrupt the average, or "" if none
-        would.
-        """
+        """Returns the name of a model tensor that has NaN or infinity while its average is still finite, or ""."""
         here = self._averaged(unwrap(model))
         if _are_finite(here.values()):
             return ""

@@ -25,7 +25,7 @@ class Watch:
         self._marks: Marks = []
 
     def reset(self, values: bool = True) -> None:
-        """Records a new baseline. Pass `values=False` if the parameters were rewritten with the same values."""
+        """Records a new baseline. With `values=False`, only the addresses and version counters are recorded."""
         self._marks = self.marks()
         if values:
             self._samples.take(self._parameters())
@@ -35,7 +35,7 @@ class Watch:
         return [(one.data_ptr(), 0 if one.is_inference() else one._version) for one in self._parameters()]
 
     def written(self, may_wait: bool) -> tuple[bool, float]:
-        """Returns whether any parameter was written since reset(), and the changed parameters' share of elements.
+        """Returns whether any parameter was written since reset(), and the changed ones' fraction of the total size.
 
         PyTorch does not count writes through `.data`, so values are sampled to find them. For GPU parameters that needs
         a synchronization, so it is done only if `may_wait` is set or another write was detected.
@@ -49,7 +49,7 @@ class Watch:
 
 
 def warn_if_kept(name: str, specifications: Iterable[str], updates: int) -> None:
-    """Warns if a schedule keeps the initial weights in the EMA for long. Call it if most weights were replaced.
+    """Warns if a schedule is slow to forget the EMA's initial weights. Call it if the script has replaced those.
 
     `updates` is the update count at which the EMA starts.
     """

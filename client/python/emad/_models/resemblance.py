@@ -55,7 +55,7 @@ def are_rounded(weights: Sequence[torch.Tensor]) -> bool:
 
 
 def has_16_bits(state: Sequence[torch.Tensor], weights: Sequence[torch.Tensor]) -> bool:
-    """Returns whether `state` was saved in 16 bits, even if it was upcast later and only `weights` are 16-bit."""
+    """Returns whether `state` has 16-bit tensors, or seems to be upcast from them while `weights` are 16-bit."""
     in_state, in_model = (
         any(one.is_floating_point() and one.element_size() < 4 for one in tensors) for tensors in (state, weights)
     )

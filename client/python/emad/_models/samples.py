@@ -19,7 +19,7 @@ class _Run(NamedTuple):
     """Locates the sample of a tensor: consecutive values from the middle of its memory."""
 
     order: list[int]
-    """The dimensions by descending stride, used to find the same elements after the memory format changes."""
+    """The dimensions, sorted by descending stride. It locates the same elements if the memory format changes."""
     strides: tuple[int, ...] | None
     """The strides at sampling time, or None if the tensor's memory has gaps or overlaps."""
     begin: int
@@ -41,7 +41,6 @@ class Samples:
         self._values: list[torch.Tensor] = []
 
     def take(self, tensors: Sequence[torch.Tensor]) -> None:
-        """Records a sample of the tensors' current values."""
         lying = _lying(tensors)
         if lying != self._lying:
             self._shapes = [tensor.shape for tensor in tensors]
@@ -101,7 +100,7 @@ class Samples:
     def _ask(self, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
         """Reads the samples with PyTorch operations on any device, and returns one CPU tensor for each dtype."""
         if any(tensor.is_meta for tensor in tensors):
-            return []  # Accelerate has offloaded the weights.
+            return []  # Meta tensors, such as weights that Accelerate has offloaded, have no values.
         found: dict[torch.dtype, list[torch.Tensor]] = {}
         for tensor, run in zip(tensors, self._runs):
             if run.value_count:

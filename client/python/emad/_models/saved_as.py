@@ -1,4 +1,4 @@
-"""Records how the tensors of a Hugging Face checkpoint derive from those in memory, for ``emactl export --like``.
+"""Records how to build a Hugging Face checkpoint's tensors from the model's tensors, for ``emactl export --like``.
 
 transformers renames, fuses, stacks and transposes tensors when it loads a model, and reverts that in
 ``save_pretrained()``. This module traces the reverse conversion on meta tensors. client/emactl/files/saved_as.h
@@ -204,8 +204,8 @@ def rules_of(recipes: Mapping[str, Recipe]) -> dict[str, Recipe]:
     General rules are guessed first. Every tensor is then checked, and gets a more specific rule if the guess is wrong.
     """
     rules: dict[str, Recipe] = {}
-    # Start with names that contain distinct numbers: "layer 3, expert 5" shows which index is which, whereas "layer 0,
-    # expert 0" does not.
+    # Start with the names that have the most distinct numbers. In "layers.3.experts.5" each number can be matched to
+    # its counterpart in the source tensor's name, whereas "layers.0.experts.0" is ambiguous.
     names = sorted(recipes, key=lambda name: -len(set(_numbers(name)) - {"0"}))
     for guess in (_prefix_rule, _pattern_rule, lambda name, recipes: (name, recipes[name])):
         for name in names:

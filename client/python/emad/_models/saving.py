@@ -85,7 +85,7 @@ def as_model_saves(module: torch.nn.Module, values: OrderedDict[str, Any]) -> Or
 
 
 def has_own_way(module: torch.nn.Module) -> bool:
-    """Returns whether a module customizes its state_dict. Scripted modules and FSDP1 modules always give False."""
+    """Returns whether a module customizes its state_dict. Always False if it has scripted or FSDP1 layers."""
     layers = list(layers_in(module))
     if any(isinstance(layer, torch.jit.ScriptModule) or _is_fsdp(layer) for layer in layers):
         return False
@@ -195,7 +195,7 @@ def twin_of(module: torch.nn.Module, values: Collection[tuple[Place, Any]]) -> I
         yield twins[id(module)]
     finally:
         for twin in twins.values():
-            # The copy's __del__ would free resources that the original layer still needs, so change its class.
+            # Change the copy's class, so that its __del__ cannot free resources shared with the original layer.
             if hasattr(type(twin), "__del__"):
                 object.__setattr__(twin, "__class__", torch.nn.Module)
 
@@ -203,7 +203,7 @@ def twin_of(module: torch.nn.Module, values: Collection[tuple[Place, Any]]) -> I
 def _hook_for(hook: Any, twins: dict[int, Any]) -> Any:
     """Returns a hook that is bound to the copied layers in `twins`.
 
-    PyTorch wraps load hooks in an object that refers to the layer. That object's __setstate__ can replace the layer.
+    PyTorch wraps each load hook in a _WrappedHook that refers to its layer. __setstate__ redirects that reference.
     """
     if not hasattr(hook, "hook"):
         return rebind(hook, twins)

@@ -18,7 +18,7 @@ _PATTERN_BYTES_MAX = 100
 
 
 class Selection(NamedTuple):
-    """Rules such as "copy=*bias" for an EMA profile, and the tensor names that the pattern `@marked` must match."""
+    """An EMA profile's rules, such as "copy=*bias", and the tensor names that `@marked` stands for in those rules."""
 
     rules: list[str]
     marked: frozenset[str] = frozenset()

@@ -19,7 +19,6 @@ _joined: weakref.WeakValueDictionary[tuple[int, ...], torch.nn.Module] = weakref
 
 
 def is_stage_list(model: Any) -> bool:
-    """Returns whether `model` is a non-empty list or tuple of modules."""
     return isinstance(model, (list, tuple)) and bool(model) and all(isinstance(one, torch.nn.Module) for one in model)
 
 
@@ -39,8 +38,8 @@ def joined(stages: Sequence[torch.nn.Module]) -> torch.nn.Module:
     key = tuple(map(id, stages))
     found = _joined.get(key)
     if found is None:
-        # Megatron numbers each stage's layers from 0, so names would collide. Their global positions come from
-        # sharded_state_dict() instead (see _ranks/placement.py).
+        # Megatron numbers each stage's layers from 0, so their names would collide in Stages. Use a plain ModuleList,
+        # and let _ranks/placement.py find each layer's global index through sharded_state_dict().
         is_placed = all(hasattr(stage, "sharded_state_dict") for stage in stages)
         found = _joined[key] = torch.nn.ModuleList(stages) if is_placed else Stages(stages)
     return found
@@ -87,7 +86,7 @@ class Stages(torch.nn.ModuleList):
         return destination
 
     def _load_from_state_dict(self, state: dict[str, Any], prefix: str, *_: Any) -> None:  # type: ignore[override]
-        """Prefixes each key with the list index of every stage that has its layer, as PyTorch expects when loading."""
+        """Renames "key" to "N.key" for each stage N that has the key's layer, as loading a ModuleList requires."""
         known = [{*dict(stage.named_modules(remove_duplicate=False)), *dict(_state_tensors(stage))} for stage in self]
         self._prefix = prefix
         for key in [key for key in state if key.startswith(prefix)]:

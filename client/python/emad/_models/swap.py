@@ -1,7 +1,8 @@
 """Swaps other values into a model's tensors in place, and later restores the raw training weights bit for bit.
 
 The swap is in place because CUDA graphs and sharding wrappers hold the tensors' addresses. The raw weights are backed
-up in CPU memory, if possible in an idle staging buffer, which costs no extra memory.
+up in CPU memory, if possible in an idle staging buffer (the shared memory through which weights go to the daemon),
+which costs no extra memory.
 """
 
 from __future__ import annotations
@@ -139,7 +140,7 @@ class Swap:
             later = swaps[swaps.index(self) + 1 :]
 
             def home(memory: torch.Tensor) -> torch.Tensor:
-                """Returns the tensor to restore into: a later open swap's backup of `memory`, or `memory` itself."""
+                """Returns `memory`, or its backup in a newer active swap, which will write that back later."""
                 return next((raw for swap in later if (raw := swap.raw_of(memory)) is not None), memory)
 
             with torch.inference_mode():

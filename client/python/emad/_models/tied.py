@@ -1,7 +1,7 @@
 """Handles tied weights: tensors that a model has under several names, such as an embedding and its output layer.
 
-The EMA stores each tied tensor once. Its attribute `emad.tied` lists the other names (aliases), so that readers can
-restore them (see _base/safetensors.py).
+The EMA stores each tied tensor once. The EMA's metadata key `emad.tied` lists the other names (aliases), so that
+readers can restore them (see _base/safetensors.py).
 """
 
 from __future__ import annotations
@@ -95,7 +95,7 @@ def _modules_alike(name: str, known: str) -> Iterator[tuple[str, str]]:
 
 
 def with_ties(values: dict[str, Any], ties: Iterable[Tie]) -> dict[str, Any]:
-    """Returns `values`, adding the EMA's name for each tied tensor that `values` has only under an alias."""
+    """Returns `values`, with each tied tensor that appears only under an alias added under its name in the EMA."""
     names = ((canonical_name(tie.place.name), canonical_name(tie.known.name)) for tie in ties)
     return {**{known: values[name] for name, known in names if name in values}, **values}
 

@@ -21,8 +21,8 @@ Swap = Callable[[], AbstractContextManager[Any]]
 class Validation:
     """Swaps the EMA into a model and back out, for the Lightning and transformers callbacks.
 
-    Integer buffers keep the model's own values. So does any buffer that a validation has ever modified, and such
-    modifications persist after the swap ends.
+    Integer buffers are not swapped. Neither is any buffer that an earlier validation modified. Changes that a
+    validation makes to buffers are kept after the raw weights are restored.
     """
 
     def __init__(self) -> None:
@@ -116,7 +116,7 @@ def _write(values: Iterable[tuple[Place, torch.Tensor]]) -> None:
 
 @contextlib.contextmanager
 def guarding_modes(optimizers: Iterable[Any], raw_weights: Swap, fence: Callable[[], None]) -> Iterator[None]:
-    """Patches the train() and eval() of schedule-free optimizers, which modify weights, to run on the raw weights."""
+    """Makes a schedule-free optimizer's train() and eval() modify the raw weights, and never a swapped-in EMA."""
 
     def guarded(switch: Callable[[], None]) -> Callable[[], None]:
         @functools.wraps(switch)

@@ -1,7 +1,7 @@
 """A device-independent interface to PyTorch's streams, events, memory statistics and pinned memory.
 
-CUDA is used through torch.cuda, and other devices through torch.accelerator (PyTorch 2.7). With CUDA, freeing an event
-of torch.accelerator would create a context on the thread's current device, which may not be the model's.
+Devices other than CUDA use torch.accelerator (PyTorch 2.7). CUDA uses torch.cuda, because freeing a device-generic
+event would create a CUDA context on the thread's current device, which may not be the model's.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ def new_stream(device: torch.device) -> Any:
 
 @functools.cache
 def copy_stream(device: torch.device) -> Any:
-    """Returns the one stream for all copies from a device. PyTorch caches memory per stream, so more would waste it."""
+    """Returns the stream shared by all copies from a device. Each extra stream would get its own memory cache."""
     return new_stream(device)
 
 
@@ -183,7 +183,7 @@ def free_cached() -> None:
 
 
 def keep_in_child(owner: object) -> None:
-    """Leaks `owner` in forked children. Freeing its events or pinned memory there would fail in CUDA, and may abort."""
+    """Keeps `owner` alive forever in forked children, where freeing its CUDA events or pinned memory may abort."""
     _kept_in_child.add(owner)
 
 
@@ -210,6 +210,6 @@ def _runtime(device: torch.device) -> Any:
 
 
 def _forget_error(device: torch.device) -> None:
-    """Clears CUDA's last error, which the thread's next kernel would raise, by launching a throwaway kernel."""
+    """Launches a throwaway kernel to consume CUDA's last error. Otherwise the script's next kernel would raise it."""
     with contextlib.suppress(RuntimeError):
         torch.ones(1, device=device)

@@ -19,7 +19,7 @@ _POLL_SECONDS = (0.0002, 0.002)
 
 
 class Push(NamedTuple):
-    """A push that is in flight: its step, its staging buffer and its GPU copy."""
+    """A transfer of the weights to the daemon that is in flight: its step, staging buffer and GPU-to-CPU copy."""
 
     step: int
     copy: HostCopy
@@ -29,7 +29,7 @@ class Push(NamedTuple):
 class Filling:
     """State that the training thread shares with libemad's background thread.
 
-    It must not refer to the trainer, which could otherwise never be garbage-collected.
+    It must not refer to emad's Trainer object, because that would keep the object from being garbage-collected.
     """
 
     def __init__(self, device: torch.device):

@@ -26,7 +26,7 @@ _log = logging.getLogger("emad")
 
 
 def no_stage() -> c_uint32:
-    """Returns an empty output argument for the index of a staging buffer.
+    """Returns an out-parameter for the index of a staging buffer, initialized to "none".
 
     libemad sets it directly, so Ctrl-C cannot arrive between acquiring a buffer and recording its index.
     """
@@ -108,7 +108,8 @@ class HostMemory:
     def take(self, timeout: float, stage: c_uint32) -> HostCopy | None:
         """Acquires a staging buffer and stores its index in `stage`. Returns None if none is free yet.
 
-        If no push is in flight, it requests one from the daemon and waits up to `timeout` seconds. 0 sends no request.
+        If no push is in flight, it asks the daemon for a buffer and waits up to `timeout` seconds. With a `timeout` of
+        0 it does not ask.
         """
         while True:
             if self._mapping is None:

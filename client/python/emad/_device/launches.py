@@ -7,8 +7,8 @@ from typing import Any
 
 from .._push.pace import Cost
 
-# When a stream's launch queue is full, CUDA busy-waits, which looks like CPU work. An update with at least this many
-# launches may have filled the queue, so its time counts as waiting for the copy.
+# CUDA busy-waits while a stream's launch queue is full, so waiting looks like CPU work. An update with this many
+# launches may have filled the queue, so its time is reported as Cost.copy instead of Cost.work.
 _MAY_BLOCK_COUNT = 128
 
 

@@ -16,8 +16,8 @@ from .launches import Launches
 from .passing import Passing
 from .snapshot import Gathered
 
-# The largest model that is copied whole on the GPU, and the size of the buffer through which a larger one is copied in
-# pieces. With `optimizer=`, emad promises to use at most 128 MiB of GPU memory. Both limits leave room below that for
+# Weights up to _FULL_BYTES_MAX get a full copy on the GPU. Larger ones are copied in pieces through a GPU buffer of
+# _PASSING_BYTES. With `optimizer=`, emad promises to use at most 128 MiB of GPU memory. Both sizes leave headroom for
 # the allocator's rounding, and for PyTorch's temporary copy of a non-contiguous piece.
 _FULL_BYTES_MAX = 120 << 20
 _PASSING_BYTES = 80 << 20
@@ -48,14 +48,13 @@ class _Watched(NamedTuple):
         return cls(tensors, list(map(torch.Tensor.data_ptr, tensors)), versions)
 
     def has_changed(self) -> bool:
-        """Returns whether a tensor's version counter or address has changed."""
         return self.of(self.tensors)[1:] != self[1:]
 
 
 class Snapshot:
     """A copy of the weights that is in flight.
 
-    The training thread starts and fences it, and libemad's background thread waits for it to finish.
+    The training thread calls start() and fence(). libemad's background thread waits for the copy to finish.
     """
 
     def __init__(self, parts: Sequence[Part], tensors: Sequence[torch.Tensor]):
@@ -171,7 +170,7 @@ class Snapshots:
         return [index for part in self._parts for index in part.read_later]
 
     def fit(self, tensors: Sequence[torch.Tensor]) -> bool:
-        """Returns whether devices and dtypes are unchanged. One tensor per device suffices, as models move whole."""
+        """Returns whether devices and dtypes are unchanged. Checks one tensor per device, since to() changes all."""
         return all(tensors[i].device == device and tensors[i].dtype == dtype for i, device, dtype in self._first)
 
     def prepare(self, tensors: Sequence[torch.Tensor]) -> Snapshot:

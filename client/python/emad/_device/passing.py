@@ -4,7 +4,7 @@
     copy stream                     | gather, copy, gather, copy ...      |
 
 The parameters are read during the next forward and backward pass, so the next optimizer step has to wait for the copy.
-The model's buffers, which a forward pass changes, are copied on the GPU before that pass.
+Module buffers, such as BatchNorm statistics, change in the forward pass, so they are copied before it starts.
 """
 
 from __future__ import annotations

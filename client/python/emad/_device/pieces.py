@@ -9,7 +9,7 @@ from typing import Any, Union
 import torch
 
 PIECE_BYTES = 32 << 20  # A piece takes about 1 ms over PCIe 4, a hundred times the cost of launching the copy.
-# The CPU blocks when a CUDA stream has 1,024 operations queued, so a large model uses larger pieces:
+# The CPU blocks once 1,024 operations are queued on a stream, so large models use larger pieces to limit their number:
 # https://hta.readthedocs.io/en/latest/source/features/augmented_counters.html
 _PIECES_PER_UPDATE = 64
 

@@ -1,4 +1,7 @@
-"""Pushes GPU weights: update() starts a copy into a staging buffer, and libemad's background thread completes it."""
+"""Sends ("pushes") GPU weights to the daemon.
+
+update() starts a copy into a staging buffer in shared memory, and libemad's background thread completes the push.
+"""
 
 from __future__ import annotations
 
@@ -32,12 +35,12 @@ from .model import Snapshot, Snapshots
 
 _PAUSE_SECONDS = 0.0005  # The polling interval while waiting for a free staging buffer.
 
-# A second staging buffer permanently takes as much CPU memory as the weights. So it is requested only after this many
-# consecutive pushes have left the GPU idle while waiting for a buffer. By then warmup is over, and every="auto" has
-# chosen its interval.
+# A second staging buffer permanently costs as much CPU memory as the weights. It is therefore requested only after the
+# GPU has sat idle waiting for a free buffer in this many consecutive pushes. By then the slow first steps are over, and
+# every="auto" has chosen its interval.
 _STALLS_MAX = 28
-# A buffer is also requested if one push leaves the GPU idle for longer than averaging could take, because the daemon
-# may have died.
+# The daemon may have died if the GPU idles longer in a single push than averaging could take, so a buffer is requested
+# then too. The limit is _IDLE_SECONDS_MAX plus the time to process the weights at _BYTES_PER_SECOND_MIN.
 _IDLE_SECONDS_MAX = 1.0
 _BYTES_PER_SECOND_MIN = 250e6
 
@@ -58,8 +61,6 @@ class Registration(Protocol):
 
 
 class Outcome(NamedTuple):
-    """The result of a finished push."""
-
     failure: Exception | None
     restart_count: int
     """How many times the model had to be registered again because the daemon had lost it."""
@@ -81,8 +82,8 @@ class DevicePusher:
     ):
         """Allocates the GPU buffers for copying `tensors`.
 
-        `buffers` holds the indices of the tensors that a forward pass may change. `may_wait` is the expected value
-        of that argument of push(), which decides the size of the GPU buffers.
+        `buffers` holds the indices of the tensors that a forward pass may change. `may_wait` is the value that push()
+        is expected to get. It decides the size of the GPU buffers.
         """
         self._trainer, self._stages = trainer, trainer.stages()
         self._device_buffer = device_buffer
@@ -100,15 +101,14 @@ class DevicePusher:
         self._dtypes = [torch_dtype(source.dtype) for source in trainer.sources]
         for index in range(len(trainer.sources)):
             trainer.release(index)  # Free the memory that was used to push the initial weights.
-        # Optimizers that were not passed to emad get hooks that call fence() before a step. These functions remove
-        # them.
+        # Functions that remove emad's hooks, which call fence() before the step of any optimizer not passed to emad.
         self._watch: list[Callable[[], None]] = []
         self.check(tensors)
         device = device_of(tensors)
         assert device is not None
         self._device = device
         self.memory = HostMemory(self._stages, device)
-        """The staging buffers, which a swap may borrow."""
+        """The staging buffers. While the EMA is swapped into the model, one may hold the raw weights."""
         self._stalls = 0 if self._stages.has_one else _STALLS_MAX
         self._cost = Cost()  # The total cost measured on the training thread.
         self._cost_taken = Cost()
@@ -124,8 +124,8 @@ class DevicePusher:
 
     def check(self, tensors: Sequence[Any]) -> None:
         """Raises ManifestError or TypeError if the tensors do not match those registered with the daemon."""
-        # A tuple is immutable, so its identity suffices. For a list keep only the ids, so that tensors which are
-        # otherwise held weakly can still be freed.
+        # Compare a tuple by identity, since it cannot change. For a list, store only the tensors' ids, so that this
+        # cache does not keep the tensors alive.
         known = tensors if isinstance(tensors, tuple) else list(map(id, tensors))
         is_known = known is self._checked or (isinstance(known, list) and known == self._checked)
         is_unchanged = is_known and self._snapshots is not None and self._snapshots.fit(tensors)
@@ -174,7 +174,7 @@ class DevicePusher:
 
     def fence(self) -> None:
         """Makes the GPU wait for the latest copy, so that the weights may be modified."""
-        # Lock so that fence_all() in another thread cannot see a snapshot that push() has not started yet.
+        # Without the lock, fence_all() in another thread could fence a snapshot that push() has not started yet.
         with self._stages.lock:
             if self._latest is not None:
                 self._latest.fence()
@@ -242,7 +242,7 @@ class DevicePusher:
 
     def _abandon(self) -> None:
         """Releases the staging buffers of pushes that an exception or Ctrl-C stopped before libemad received them."""
-        # Once libemad is idle, any push left in the dict is one that it never received.
+        # libemad pops each push that it handles. Once it is idle, any that remain never reached it.
         if self._has_broken_off and self._stages.settle(0) == 0:
             while self._filling.pushes:
                 _, push = self._filling.pushes.popitem()

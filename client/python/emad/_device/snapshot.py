@@ -43,8 +43,9 @@ class CopyStream:
         """Starts a copy to the CPU. This stream must be the current one."""
         for there, here in in_pieces(target, value, self.piece_bytes if is_plain(value, target.dtype) else None):
             byte_count = there.numel() * there.element_size()
-            # A GPU has one copy engine per direction. It ignores priorities, and serves one stream until that stream
-            # runs a kernel. So launch a tiny kernel between pieces: https://github.com/meta-pytorch/torchrec/pull/4315
+            # A GPU has one copy engine per direction. It ignores priorities, and stays with one stream until that
+            # stream runs a kernel. A tiny kernel between pieces lets other streams' copies through:
+            # https://github.com/meta-pytorch/torchrec/pull/4315
             if self._run_bytes + byte_count > self.piece_bytes:
                 self._counter.add_(1)
                 self.on_kernel()
@@ -53,7 +54,7 @@ class CopyStream:
             launches.add(1)
 
     def on_kernel(self) -> None:
-        """Records that the stream runs or waits for a kernel before its next copy, which frees the copy engine."""
+        """Records that a kernel precedes this stream's next copy, so other streams get a turn on the copy engine."""
         self._run_bytes = 0
 
 
@@ -101,8 +102,8 @@ class Gather:
                 self._ranges.append([offset, end, source.bytes])
             self.views[index] = view_in(buffer, end, source)
             end += source.bytes
-            # Group by dtype and contiguity. A single mismatch, such as a channels_last tensor, would make
-            # _foreach_copy_ launch one kernel for each tensor of the group.
+            # Group by dtype and contiguity. One odd tensor in a group, such as a channels_last one, would make
+            # _foreach_copy_ fall back to one kernel per tensor.
             groups.setdefault((source.dtype, tensors[index].dtype, tensors[index].is_contiguous()), []).append(index)
         self._groups = [(_picker(members), [self.views[index] for index in members]) for members in groups.values()]
         self._kernel_count = sum(
@@ -150,5 +151,5 @@ class Gathered:
 
 
 def _picker(indices: Sequence[int]) -> Callable[[Sequence[Any]], Sequence[Any]]:
-    """Returns a function that selects the items with these indices from a sequence."""
+    """Like operator.itemgetter(), but the result is a sequence even for a single index."""
     return itemgetter(*indices) if len(indices) > 1 else lambda members: [members[index] for index in indices]

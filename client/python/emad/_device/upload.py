@@ -75,7 +75,7 @@ def _fill_device(device: torch.device, pairs: list[tuple[torch.Tensor, torch.Ten
         inside[:byte_count].copy_(host[:byte_count], non_blocking=True)
         read = current_stream(device).record_event()
         _spread(members, inside, places)
-        read.synchronize()  # `host` is reused by the next batch, or through PyTorch's cache by the next call.
+        read.synchronize()  # The transfer must finish before the next batch or call reuses the memory of `host`.
         first = end
 
 
@@ -90,5 +90,4 @@ def _spread(pairs: list[tuple[torch.Tensor, torch.Tensor]], inside: torch.Tensor
 
 
 def _like(value: torch.Tensor, memory: torch.Tensor, place: int) -> torch.Tensor:
-    """Returns a view of `memory` at byte offset `place`, with the shape and dtype of `value`."""
     return memory[place : place + _bytes_of(value)].view(value.dtype).view(value.shape)

@@ -1,1 +1,1 @@
-"""Copies the weights of an update into the daemon's staging buffers ("stages"), and measures what that costs."""
+"""Copies weights into shared-memory staging buffers ("stages") for the daemon, and measures the overhead."""

@@ -53,7 +53,7 @@ def json_text(value: Mapping[str, Any], what: str, finite_only: bool = True) -> 
             plain = json.loads(json.dumps(plain), parse_constant=lambda _: None)
         return json.dumps(plain, allow_nan=False, ensure_ascii=False, separators=(",", ":")).encode()
     except (TypeError, ValueError) as error:
-        # Use the base class, because a subclass's constructor may take other arguments.
+        # Do not use type(error), because a subclass's constructor may take other arguments.
         kind = TypeError if isinstance(error, TypeError) else ValueError
         raise kind(f"the {what} cannot be written as JSON: {error}") from None
 

@@ -1,4 +1,4 @@
-"""Runs pushes in the C library's background thread while training continues, and waits for them when necessary."""
+"""Runs pushes (transfers of the weights to the daemon) in the C library's thread while training continues."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ _FAILURES_MAX = 4
 
 
 class Loan:
-    """Tracks a staging buffer that a swap has borrowed to hold the model's own weights during validation."""
+    """Tracks a staging buffer that is borrowed to hold the raw weights while the EMA is swapped into the model."""
 
     def __init__(self) -> None:
         self.vacate: Callable[[], None] | None = None
         """A function that moves the weights elsewhere and frees the buffer, or None if no buffer is borrowed."""
 
     def recall(self) -> None:
-        """Takes the staging buffer back, because a push needs it."""
+        """Makes the borrower, if any, give up the staging buffer."""
         if self.vacate is not None:
             self.vacate()
 
@@ -77,7 +77,8 @@ class Background:
         """Pushes the tensors, which must have been passed to Reading.take().
 
         With `may_wait` the caller promises not to change them until wait_copied() has returned, so they can be copied
-        in the background. Many small tensors are copied right away, which is faster than checking each for changes.
+        in the background. If the model has many small tensors, they are copied right away, which is faster than
+        checking each one for changes later.
         """
         copies_in_background = may_wait and not self.are_small and not self._is_behind
         if copies_in_background:
@@ -174,6 +175,6 @@ class Background:
         return 0
 
     def take_failure(self) -> Error | None:
-        """Returns and clears the error of the latest pushes."""
+        """Returns and clears the most recent push error that has not been reported yet."""
         failure, self._failure = self._failure, None
         return failure

@@ -1,4 +1,7 @@
-"""Computes the daemon's checksum for weights that are not pushed. Only the sampled elements are copied from the GPU."""
+"""Computes the checksum by which the daemon recognizes a model's weights when a job resumes.
+
+It is needed with a custom avg_fn, where the daemon never receives the weights. Only a sample is copied from the GPU.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ _BITS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
 class Checksum:
-    """Computes checksums for one registration. Its tensors must not be sharded."""
+    """Computes checksums of the tensors that a trainer has registered. They must not be sharded."""
 
     def __init__(self, trainer: c_void_p, tensor_count: int) -> None:
         self._indices: dict[int, torch.Tensor] = {}

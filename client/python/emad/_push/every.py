@@ -16,7 +16,7 @@ from .._warn import Once, PerformanceWarning
 from .pace import Cost, Pace, Slowness, Trial, choose_every, every_limit
 
 _LATE_UPDATE = 100_000  # The decay at this update counts as a schedule's final decay, as any warm-up is over.
-# An EMA that was read after 12 of the last 16 updates is assumed to be a teacher model.
+# An EMA that was read after at least 12 of the last 16 updates is assumed to be a teacher, as in self-distillation.
 _RECENT_UPDATES, _TEACHER_READS = 16, 12
 
 _log = logging.getLogger("emad")
@@ -60,7 +60,7 @@ class Every:
             self.chosen = most
 
     def limit(self, schedule: str, decay: Callable[[], float]) -> None:
-        """Lowers the interval that "auto" has chosen if it is too large for the decay, as it may be after a load.
+        """Lowers the "auto" interval if it is too long for the decay, as one restored from a checkpoint may be.
 
         `decay` is a function that returns the lowest decay of all profiles.
         """
@@ -85,7 +85,7 @@ class Every:
         found = None if self.is_teacher else self._trial.finding()
         try:
             self.chosen = agree(1 if found is None else choose_every(found.every, decay()))
-        # Fall back to 1, which is safe: it includes every step at which other ranks copy their weights.
+        # every=1 is safe: whichever interval the other ranks use, this rank also copies at those steps.
         except (
             Error,
             RuntimeError,
@@ -131,7 +131,7 @@ class Stopwatch:
 
 
 def auto_decay(profiles: Iterable[str]) -> float:
-    """Returns the lowest decay of these profiles ("name=schedule;rule"), which limits every="auto".
+    """Returns the lowest decay of these profiles ("name=schedule;rule"). It limits the interval for every="auto".
 
     Returns 0 if the weights must be copied at every update.
     """
@@ -141,7 +141,7 @@ def auto_decay(profiles: Iterable[str]) -> float:
     for profile in profiles:
         schedule = _library.text(profile.partition("=")[2].partition(";")[0], "schedule")
         rhythm, rest, decay = ctypes.c_uint64(), ctypes.c_uint64(), ctypes.c_double()
-        # Two kinds of schedule need every copy: precision=model, which promises bit-identical results to an in-process
+        # Two kinds of schedule need every=1: precision=model, which promises bit-identical results to an in-process
         # EMA, and one that averages only at particular steps (rhythm > 1).
         if b"precision=model" in schedule.replace(b" ", b""):
             return 0.0

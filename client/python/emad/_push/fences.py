@@ -1,7 +1,7 @@
 """A registry of all objects in this process that may be copying weights in the background.
 
-A model may have several EMAs. Before one of them swaps its values in, the copies of all others must have ended. So any
-thread may call a copier's fence(), even while the copier's own thread starts a copy.
+A model may have several EMAs. Before one of them is swapped into the model, all others must have finished reading the
+weights. So any thread may call a copier's fence(), even while the copier's own thread starts a copy.
 """
 
 from __future__ import annotations

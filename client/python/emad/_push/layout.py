@@ -34,5 +34,4 @@ def layout_of(sources: Sequence[Source]) -> Layout:
 
 
 def view_in(memory: torch.Tensor, offset: int, source: Source) -> torch.Tensor:
-    """Returns a view of `memory` at `offset`, with the dtype and shape of `source`."""
     return memory[offset : offset + source.bytes].view(torch_dtype(source.dtype)).view(source.shape)

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from .._warn import DaemonWarning, warn
 
-# After a refused update, the next warning needs this many accepted ones first. A diverged run has all of them refused.
+# Warn again only after this many updates without a refusal. Otherwise a diverged run would warn at every step.
 _QUIET_UPDATES = 100
 
 _log = logging.getLogger("emad")
@@ -40,17 +40,17 @@ def counts_of(library: ctypes.CDLL, trainer: c_void_p, timeout_ms: int = 0) -> C
 
 
 class Missed:
-    """Counts the updates of one EMA that were not averaged, over all of its registrations."""
+    """Counts the updates of one EMA that were not averaged, summed over all emad Trainers that have fed it."""
 
     def __init__(self, name: str) -> None:
         self.name = name
-        self._total = Counts()  # The sum of the counts of closed registrations.
-        self._skipped = 0  # The updates that closed registrations skipped because the daemon lagged.
-        self._refused = 0  # The number of refusals in the open registration when it was last checked.
+        self._total = Counts()  # The sum over all closed trainers.
+        self._skipped = 0  # The updates that closed trainers skipped because the daemon lagged.
+        self._refused = 0  # The current trainer's refusal count at the last check.
         self._quiet = _QUIET_UPDATES  # The number of updates since the last refusal.
 
     def warn_refused(self, refused: int, cause: Callable[[], str]) -> None:
-        """Warns if the daemon has begun to refuse updates. Call it after each update, with Counts.guarded."""
+        """Warns if the daemon has begun to refuse updates. Call it after each update. `refused` is Counts.guarded."""
         if refused <= self._refused:
             self._quiet += 1
             return
@@ -65,7 +65,7 @@ class Missed:
         self._refused, self._quiet = refused, 0
 
     def add(self, counts: Counts, skipped: int = 0) -> None:
-        """Adds the counts of a registration that has been closed."""
+        """Adds to the totals, such as the final counts of a trainer that has been closed."""
         self._total = Counts(*map(operator.add, self._total, counts))
         self._skipped += skipped
         self._refused = 0
@@ -87,7 +87,7 @@ class Missed:
 
 
 def warn_missed(shown: Mapping[str, Any]) -> None:
-    """Warns a reader if training continued past the newest version. `shown` is the result of Client.show()."""
+    """Warns a reader of the EMA if the last training steps are missing from it. `shown` is from Client.show()."""
     step, reached = shown["step"] or 0, shown.get("missed_step") or 0
     if reached > step:
         warn(

@@ -10,15 +10,15 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 _SHARE_MAX = 0.05  # Snapshots may take at most this fraction of the training time.
-_SHARE_AIM = 0.04  # Recommendations aim a little lower, so that noise does not bring the warning back.
-_SECONDS_MIN = 0.0005  # A snapshot that takes less, as with a toy model, is never reported, however short the step is.
+_SHARE_AIM = 0.04  # A suggested `every` aims for this lower fraction, so that noise does not trigger the warning again.
+_SECONDS_MIN = 0.0005  # Snapshots faster than this, as in toy models, never count as slow.
 _MARGIN = 1.25  # The time between snapshots should exceed the time to copy and average one by this factor.
 
 # A measurement window ends when it has both this duration and this many snapshots. The warning needs several slow
 # windows in a row, so that one checkpoint or pause does not trigger it.
 _WINDOW_SECONDS, _WINDOW_SNAPSHOTS, _SLOW_WINDOWS = 1.0, 10, 3
 
-_LOST_SECONDS_MIN = 30.0  # There is no warning until this much time is lost, even in a short script.
+_LOST_SECONDS_MIN = 30.0  # Warn only after this much time is lost in total, so that short scripts stay quiet.
 
 TRIAL_UPDATES = 24
 """The number of updates that are measured before every="auto" is chosen."""
@@ -26,7 +26,7 @@ _WARMUP_UPDATES = 4  # The first updates are not measured, because they allocate
 _OUTLIERS = 2  # This many of the longest times are ignored, as they may include compilation or a checkpoint.
 EVERY_MAX = 16
 _ERROR_MAX = 0.01
-# Divisors of 100 are preferred, so that the steps at which people save and evaluate have snapshots.
+# Prefer divisors of 100, so that snapshots fall on the round step numbers at which people save and evaluate.
 _ROUND = (2, 4, 5, 10)
 
 
@@ -77,7 +77,7 @@ class Pace:
     """Detects when copying the weights slows training down for a sustained time."""
 
     def __init__(self) -> None:
-        self._slow_windows = -1  # The number of slow windows in a row. -1 keeps the first one from counting.
+        self._slow_windows = -1  # The number of slow windows in a row. Starts at -1 to ignore the first window.
         self._lost = 0.0  # The seconds that were lost in all slow windows.
         self._open(None)
 
@@ -131,7 +131,7 @@ def _typical(seconds: Sequence[float]) -> float:
 
 
 def error_of(every: int, decay: float) -> float:
-    """Estimates the error of one copy per `every` updates, relative to the EMA's distance from the weights."""
+    """Estimates the EMA's error from copying only every `every` steps, as a fraction of |EMA - weights|."""
     return (every - 1) * (1 - decay) / 2
 
 

@@ -56,7 +56,7 @@ def manifest_of(
     trained: Mapping[str, int],
     marked: Iterable[str],
 ) -> tuple[Any, int]:
-    """Returns the C array of struct emad_tensor for a registration, and its length. It owns the data it points to."""
+    """Returns a C array of struct emad_tensor and its length. The array keeps the data that it points to alive."""
     buffers, marked = set(buffers), set(marked)
     for name in [*pieces, *sorted(buffers | marked)]:
         if name not in tensors:

@@ -1,6 +1,6 @@
 """Wraps the C library's calls for writing directly into a "stage", a staging buffer in shared memory.
 
-GPU copies and weight swaps use them.
+They are used to copy weights from a GPU, and to back up the raw weights while the EMA is swapped in.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from .background import Loan, begin_push
 
 @dataclass(frozen=True)
 class Stages:
-    """The staging buffers of one registration. `handle` is shared with the trainer, whose close() clears it."""
+    """The staging buffers of one trainer. `handle` is shared with the trainer, whose close() clears it."""
 
     model: str
     library: ctypes.CDLL
@@ -68,7 +68,7 @@ class Stages:
         return begin_push(lambda: int(self.library.emad_reserve_begin(handle)))
 
     def omit(self, step: int) -> None:
-        """Counts a step that is not pushed."""
+        """Counts a step whose weights could not be pushed, as lost or skipped."""
         self.library.emad_push_omit(self._open_handle(), step)
 
     def check(self) -> None:

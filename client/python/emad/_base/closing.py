@@ -10,8 +10,6 @@ from typing import Any, Protocol
 
 
 class Closes(Protocol):
-    """Any object with a close() method."""
-
     def close(self) -> None: ...
 
 
@@ -50,8 +48,8 @@ def close_with(owner: object, close: Callable[..., None], *arguments: Any) -> we
 def close_unless_program_ends(owner: object, close: Callable[..., object], *arguments: Any) -> Callable[[], None]:
     """Calls `close` once, when `owner` is collected or the returned function is called, but not at shutdown.
 
-    Other threads may still use the resource during shutdown. weakref.finalize is avoided because those threads may also
-    create and remove finalizers then, which makes Python skip all of them.
+    Other threads may still use the resource during shutdown. weakref.finalize is not used, because Python skips all
+    remaining finalizers if a thread adds or removes one during shutdown.
     """
     # Bind these locally, because module globals are cleared at interpreter shutdown.
     key, owners, is_finalizing = (
@@ -85,7 +83,7 @@ def program_ends() -> bool:
 
 
 def is_failing() -> bool:
-    """Returns whether this thread is handling an exception, or one has ended the program. sys.exit(0) is a success."""
+    """Returns whether an exception is being handled in this thread or has ended the program. Ignores sys.exit(0)."""
     error = sys.exc_info()[1]
     if isinstance(error, SystemExit):
         return error.code not in (None, 0)

@@ -28,8 +28,8 @@ _ADVICE = "'emactl checkpoint' tries at once"
 # These errors mean that the daemon is gone or is an older release.
 _NO_ANSWER = (Error, OSError, LookupError, ValueError)
 
-# The causes of failed writes that were already reported, when a trainer closed and by the exit handler. Python may run
-# the two in either order, and whichever comes second must not repeat the warning.
+# The write errors that were already reported, either by a closing trainer or by the exit handler. Python may run those
+# two in either order, and the second must not repeat the warning.
 _causes_at_close: set[str] = set()
 _causes_at_exit: set[str] = set()
 
@@ -49,7 +49,7 @@ class DiskCheck:
     def __init__(self, link: _Link, name: str, rank: int) -> None:
         self._link, self._name, self._rank, self._epoch = link, name, rank, 0
         self.is_wanted = False
-        """Whether to check at all. It is False until the trainer has registered, and if a new trainer replaces it."""
+        """Whether to check at all. False before the trainer registers, and when it closes to make way for another."""
 
     def run(self, epoch: int) -> None:
         """Warns if the checkpoint fails, now or later, and never raises. `epoch` identifies the closed trainer."""
@@ -148,7 +148,7 @@ class DiskCheck:
 
 
 def warn_at_exit(cause: str) -> None:
-    """Prints why the user's own daemon could not write its runs, unless a trainer already warned of that cause."""
+    """Prints why the auto-started daemon could not write the EMAs to disk, unless a trainer already warned of it."""
     if any(reported in cause for reported in _causes_at_close):
         return
     _causes_at_exit.add(cause)

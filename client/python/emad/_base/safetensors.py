@@ -9,19 +9,18 @@ from typing import Any
 SIZE_BYTES = 8
 _ALIGNMENT = 8
 _METADATA = b'"__metadata__":'
-_END_BYTES = 1 << 17  # The metadata and padding at the end of a header from the daemon are shorter than this.
+_END_BYTES = 1 << 17  # The daemon puts the metadata within this many bytes of a header's end.
 
 TIED = "emad.tied"
-"""The attribute that maps each alias of a tied tensor to the name under which the EMA stores it."""
+"""The key of the EMA attribute that maps each alias of a tied tensor to the name under which it is stored."""
 
 SAVED_AS = "emad.saved_as"
-"""The attribute that says how to build a Hugging Face checkpoint's tensors from the EMA's (_models/saved_as.py)."""
+"""The key of the EMA attribute that says how to convert tensors to Hugging Face's saved form (_models/saved_as.py)."""
 
 LACKS = "emad.lacks"
-"""The attribute that summarizes which state_dict entries the EMA does not store: {"count": 3, "first": NAME}."""
+"""The key of the EMA attribute that summarizes the state_dict entries it lacks: {"count": 3, "first": NAME}."""
 
 OWN_ATTRIBUTES = frozenset((TIED, SAVED_AS, LACKS))
-"""The attributes that emad sets for its own use."""
 
 
 def header_size(first: Any) -> int:
@@ -60,7 +59,7 @@ def metadata_of(text: memoryview) -> dict[str, str]:
 
 
 def without_metadata(text: bytes) -> bytes:
-    """Returns a daemon's header with empty metadata. The result is the same for all versions of one EMA."""
+    """Returns a header from the daemon with its metadata emptied. The result is equal for all versions of an EMA."""
     begin = text.rindex(_METADATA) + len(_METADATA)
     rest = text[begin:].decode()
     return text[:begin] + b"{}" + rest[json.JSONDecoder().raw_decode(rest)[1] :].rstrip().encode()

@@ -1,4 +1,4 @@
-"""Warns once if the state directory will not outlast the job, or if a former state directory still has runs."""
+"""Warns once if the daemon's state directory is not persistent, or if runs were left behind in a previous one."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _logged: set[str] = set()
 
 
 def log_state_directory(client: _Client) -> None:
-    """Logs problems with the state directory. warnings.warn() would break scripts that turn warnings into errors."""
+    """Logs problems with the state directory. It avoids warnings.warn(), which raises under ``-W error``."""
     if client in _asked:
         return
     _asked.add(client)
@@ -39,7 +39,7 @@ def log_state_directory(client: _Client) -> None:
 
 
 def _texts(status: Mapping[str, Any]) -> Iterator[str]:
-    """Yields the warnings for a daemon's status. Older daemons send neither of the two keys."""
+    """Yields the warnings for a daemon's status. Older daemons omit the keys that are checked here."""
     if cause := _VOLATILE.get(status.get("state_dir_volatile") or ""):
         yield (
             f"emad's state directory {status['state_dir']} {cause}. "

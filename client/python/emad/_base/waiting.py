@@ -42,7 +42,7 @@ class ProgressLog:
 
 
 class _Installed(threading.local):
-    """Keeps a thread's progress callback alive while libemad has its address, even if Ctrl-C interrupts."""
+    """Keeps a thread's progress callback alive as long as libemad holds a pointer to it, even after Ctrl-C."""
 
     reports: Generator[int, Any, None] | None = None
     callback: Any = None
@@ -50,7 +50,7 @@ class _Installed(threading.local):
     def install(self, library: ctypes.CDLL, reports: Generator[int, Any, None] | None, callback: Any) -> None:
         library.emad_on_work(None)
         self.reports, self.callback = reports, callback
-        # Read the attribute again, because a signal handler may have replaced the callback.
+        # Pass self.callback and not `callback`, because a signal handler may have just installed another one.
         library.emad_on_work(self.callback)
 
 
@@ -61,14 +61,14 @@ _thread = _Installed()
 def reported(library: ctypes.CDLL) -> Iterator[None]:
     """Logs progress and allows Ctrl-C during a libemad call that cannot be split into short calls.
 
-    Do not use it for calls on an open trainer, because Python's signal handlers run inside the call.
+    Do not use it for calls on an open trainer: signal handlers run during the call, and could re-enter that trainer.
     """
     raised: list[BaseException] = []
     reports = _reports(raised)
     next(reports)
     callback, outer = _REPORT(reports.send), (_thread.reports, _thread.callback)
-    # The previous callback is restored afterwards only if it is still running, as when a signal handler inside it made
-    # this call. Otherwise it is a leftover from a call that Ctrl-C interrupted.
+    # Restore the outer callback afterwards only if it is still running, which means that a signal handler made this
+    # call from inside it. Otherwise it is left over from a call that Ctrl-C interrupted.
     is_nested = outer[0] is not None and inspect.getgeneratorstate(outer[0]) == inspect.GEN_RUNNING
     try:
         _thread.install(library, reports, callback)
@@ -84,8 +84,8 @@ def reported(library: ctypes.CDLL) -> Iterator[None]:
 def _reports(raised: list[BaseException]) -> Generator[int, Any, None]:
     """The progress callback for libemad. It yields 0 to continue and 1 to cancel the call.
 
-    Python raises a pending KeyboardInterrupt as soon as the callback is entered. Only a generator is already inside its
-    `try` block at that point.
+    Python raises a pending KeyboardInterrupt as soon as the callback is entered. A plain function would not have
+    reached its `try` block yet, whereas a generator resumes inside it.
     """
     log = ProgressLog()
     try:
@@ -102,7 +102,7 @@ def _reports(raised: list[BaseException]) -> Generator[int, Any, None]:
 
 
 class Deadline:
-    """The deadline of a wait that consists of several calls. If `is_renewed` is set, progress extends it."""
+    """The deadline of a wait that spans several libemad calls. With `is_renewed`, the daemon's progress extends it."""
 
     def __init__(self, library: ctypes.CDLL, client: ctypes.c_void_p, seconds: float, is_renewed: bool):
         self.seconds = seconds

@@ -1,1 +1,1 @@
-"""Implements Client's longer calls, and the reading of EMAs that are stored on several nodes."""
+"""Implements Client's more complex methods, including reads of EMAs that are sharded across nodes."""

@@ -13,7 +13,7 @@ from .._connection import Connection, link_of
 from .._errors import Error, ExistsError, ProtocolError
 
 _POLL_SECONDS = 0.01
-# This timeout is short, because a slow daemon still processes the request, and the caller may have waited already.
+# A short timeout suffices, because a slow daemon still releases the lock later. The caller may have waited already.
 _UNLOCK_SECONDS = 1.0
 
 

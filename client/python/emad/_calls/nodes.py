@@ -1,12 +1,11 @@
 """Opens one view of an EMA that is sharded across the daemons of several nodes.
 
-The daemons know nothing of each other, so the reader requests the newest version from each. If their steps differ, it
-requests the latest of these steps from all daemons, because those that lag are about to publish it. If that fails, it
-requests the earliest of these steps, which the other daemons may still have.
+The daemons do not communicate, so the reader must find a step that all of them have. It asks each for its newest step.
+If these differ, it tries the highest, which the lagging daemons should publish soon. If that fails, it tries the
+lowest, which the other daemons may still have.
 
-All other code that reads several nodes uses the C library's join (client/files/join.h), which copies the shards.
-Client.view() does not, because it maps the shards of local daemons in place, and fetches only the slices that a sharded
-evaluator needs.
+Only Client.view() uses this module. Other multi-node reads use client/files/join.h, which copies the shards. This
+module maps the shards of local daemons without copying, and fetches only the slices that a sharded evaluator needs.
 """
 
 from __future__ import annotations
@@ -76,7 +75,7 @@ class _Nodes:
         self._threads = threads
 
     def ask(self, question: Callable[[int, Connection], _Answer]) -> list[_Answer]:
-        """Returns each daemon's answer. If a daemon fails, closes the opened views and raises with its URL."""
+        """Returns each daemon's answer. On failure, closes any views among them and raises with the daemon's URL."""
         asked = [self._threads.submit(question, index, client) for index, client in enumerate(self.clients)]
         answers: list[_Answer] = []
         failures: list[Error] = []
@@ -110,8 +109,8 @@ def open_view(clients: Sequence[Connection], wish: Wish, timeout: float | None) 
     try:
         return _open_common(clients, wish, timeout)
     except NoModelError:
-        # A node that joined the run later lacks its earlier best versions (NAME@STEP). Try without that node. The other
-        # nodes may have all the shards, which _open_common() checks.
+        # NAME@STEP names a best version that was kept on disk. A node that joined the run after that step lacks it, so
+        # retry without such nodes. _open_common() checks that the remaining nodes have all shards.
         holders = [client for client in clients if re.search(r"@\d+$", wish.model) and _is_sharded_at(client, wish)]
         if len(holders) in (0, len(clients)):
             raise
@@ -155,7 +154,8 @@ def _open_common(clients: Sequence[Connection], wish: Wish, timeout: float | Non
                     raise
                 if time.monotonic() >= deadline:
                     raise EmadTimeoutError(f"the daemons had no step in common in {seconds:g} s: {error}") from error
-                # Training advances faster than these requests, so request a future step from all daemons.
+                # The daemons dropped the step before it was opened everywhere. Stay ahead of training by waiting for a
+                # future step.
                 first, before = latest + 2 * max(1, latest - before), latest
             finally:
                 _close(opened)
@@ -262,8 +262,8 @@ def _check_together(clients: Sequence[Connection], views: Sequence[View]) -> Non
                 f"{client.url} has a different run of '{view.model}' than {clients[0].url}: one of them started a new run without the "
                 "other; start a new one on all nodes with resume='never'"
             )
-        # A resume writes its launch id only to the shards that it restores. The others keep the old id until the next
-        # update.
+        # Every job launch has its own id. A shard that a resume has just restored already has the new id, while the
+        # other shards get it only with the next update. So leave restored shards out of the comparison.
         if not any(entry["step"] == view.step and entry["change"] in _RESTORING for entry in view.history):
             launches.setdefault(mark.get("launch"), client)
     if len(launches) > 1:
@@ -289,7 +289,7 @@ def _refusal_at(client: Connection, model: str, step: int) -> str:
 
 
 def _steps_in(view: View) -> tuple[float, ...]:
-    """Returns the EMA of the STEPS probe tensor, which shows which steps were averaged, or () if the run has none."""
+    """Returns the EMA of the STEPS tensor, a fingerprint of which steps were averaged, or () if the run has none."""
     if STEPS not in view:
         return ()
     stored = stored_in(view, STEPS)
@@ -326,7 +326,7 @@ class _Parts:
         self._elements = None if wish.module is None else _elements_of(wish.module, self.boxes)
 
     def witness(self, index: int) -> list[str]:
-        """Returns the tensors to read before the weights: STEPS, if the daemon has that record of averaged steps."""
+        """Returns the tensors to request when probing a daemon without reading weights: only STEPS, if it has that."""
         return [STEPS] if STEPS in self._headers[index].shapes else []
 
     def names(self, index: int) -> list[str] | None:

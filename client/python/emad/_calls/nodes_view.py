@@ -39,7 +39,7 @@ class NodesView(View):
         self._checked = True
 
     def close(self) -> None:
-        """Lets the daemons reuse the memory."""
+        """Closes the view at every daemon, so that the daemons can reuse its memory."""
         self._is_open = False
         for view in self._views:
             view.close()

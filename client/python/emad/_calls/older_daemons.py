@@ -11,9 +11,9 @@ from .._view import View, versions_of
 
 
 def open_kept_step(daemon: Connection, model: str, step: int, open_model: Callable[[str], View]) -> View | None:
-    """Opens an evaluated step that an older daemon keeps on disk. Returns None if the current run lacks that step.
+    """Opens a step that an older daemon has kept on disk for evaluation. Returns None if the current run lacks it.
 
-    Such a daemon serves the step only under the name MODEL@STEP, whichever run wrote it, so the run is checked here.
+    Such a daemon serves the step only as MODEL@STEP, and that name may belong to an earlier run of the same model.
     """
     if any("closed" in row for row in daemon.list()["models"]):
         return None  # this is a newer daemon, which has already searched its disk
@@ -23,7 +23,7 @@ def open_kept_step(daemon: Connection, model: str, step: int, open_model: Callab
         return None
     is_own = False
     try:
-        lineage = daemon.show(model).get("lineage")  # the oldest daemons report no lineage
+        lineage = daemon.show(model).get("lineage")  # the history of the run's resumes; the oldest daemons omit it
         branch = b"%016x" % versions_of(view)[0].named.average_id
         is_own = view.step == step and (
             not lineage or _library.load().emad_lineage_shared(lineage.encode(), branch, step) == step

@@ -1,4 +1,4 @@
-"""Implements posthoc=, which adds two EMAs. From their snapshots, `emactl tune` reconstructs an EMA of any length."""
+"""Implements posthoc=, which keeps two extra EMAs. `emactl tune` reconstructs any EMA length from their snapshots."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from .._warn import UsageWarning, warn
 _log = logging.getLogger("emad")
 
 LENGTHS = {"posthoc-short": 0.05, "posthoc-long": 0.1}
-"""Maps each added profile to its relative standard deviation, as in EDM2 (Karras et al., 2024)."""
+"""The length of each extra EMA (profile), as a relative standard deviation. See EDM2 (Karras et al., 2024)."""
 
 _NOTABLE_BYTES = 2**20  # for snapshots this large, report_cost() logs a warning instead of info
 _SNAPSHOTS = 20  # the snapshot count that `emactl tune` recommends; disk estimates assume it
 _CHECKPOINT_KEEP = 2  # the default of checkpoint-keep=, for a daemon that does not report it
-_OTHER_SCORED = 7  # other scored versions that the daemon keeps: EVALUATED_COUNT_MAX + FORMER_BEST_COUNT_MAX
+_OTHER_SCORED = 7  # evaluated versions kept besides the best: EVALUATED_COUNT_MAX + FORMER_BEST_COUNT_MAX
 
 
 def check_interval(posthoc: int | None) -> int | None:
@@ -35,13 +35,13 @@ def check_interval(posthoc: int | None) -> int | None:
 
 
 def profiles(interval: int | None, main_schedule: str) -> dict[str, str]:
-    """Returns the profiles to add. They inherit the main profile's rules for copying, freezing and dropping tensors."""
+    """Returns the extra EMAs' schedules by name. They inherit the main EMA's copy, freeze and drop rules."""
     if interval is None:
         return {}
     rules = "".join(
         ";" + re.sub(r"^\s*average@[^=]*", "average", rule) for rule in main_schedule.split(";")[1:] if rule.strip()
     )
-    # Batch norm's statistics of the last step do not fit the weights of a long EMA, so buffers are averaged, too.
+    # "average=*" averages the buffers too, because the latest batch norm statistics do not match a long EMA's weights.
     return {name: f"power:std={std},snapshot={interval}{rules};average=*" for name, std in LENGTHS.items()}
 
 

@@ -14,7 +14,7 @@ class StoredVersion(NamedTuple):
     model: str
     """The read-only name under which the daemon serves the version."""
     profile: str | None
-    """The profile that achieved the score, or None if the version was not chosen by a score."""
+    """The profile that achieved the best score, or None if the newest version was requested."""
 
 
 def find_version(history: Mapping[str, Any], run: str, best: str | None) -> StoredVersion:

@@ -84,7 +84,7 @@ class _Chooser:
         self._wish = wish
         self._seconds = default if timeout is None else timeout
         self._deadline = time.monotonic() + self._seconds
-        self._is_patient = timeout is None  # the first view may have to be read from disk
+        self._is_patient = timeout is None  # do not count the first view, which may be read from disk
         self._latest: int | None = None
 
     def choose(self) -> _Choice:
@@ -105,5 +105,5 @@ class _Chooser:
         before, self._latest = self._latest, latest
         if before is None or latest <= before:
             return _Choice(latest, left, left == 0, "")
-        # Training advances faster than these requests, so all ranks request a future step.
+        # Training moved on during the failed attempt. Stay ahead of it by making all ranks wait for a future step.
         return _Choice(latest + 2 * (latest - before), min(left, _ADVANCE_SECONDS), left == 0, "")

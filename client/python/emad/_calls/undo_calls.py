@@ -1,8 +1,8 @@
 """Sends the requests that let the daemon undo a job's load_state_dict() calls if the job never trains.
 
-Before the first load, the daemon records which runs are stored under the EMA's name (the "undo record"). Once no client
-holds the record and no trainer is registered, it restores those runs. Older daemons answer these requests with
-ProtocolError.
+Before the first such call, the daemon notes in an "undo record" which runs are stored under the EMA's name. The job
+holds this record like a reference. Once no client holds it and no trainer is registered, the daemon restores those
+runs. Older daemons answer these requests with ProtocolError.
 """
 
 from __future__ import annotations
@@ -16,20 +16,20 @@ from .._connection import Connection, link_of
 
 
 def begin(client: Connection, name: str) -> str:
-    """Creates the name's undo record if there is none, and holds it. Returns the run id of a new record, or else ""."""
+    """Holds the EMA's undo record, creating it if needed. Returns the run's id if the record is new, or else ""."""
     return _ask(client, name, abi.EMAD_UNDO_BEGIN)[0]
 
 
 def release(client: Connection, name: str) -> tuple[str, int]:
-    """Releases this client's hold on the undo record. If that makes the daemon undo the loads, waits until it has.
+    """Releases this client's hold on the undo record, and waits for any undo that this triggers.
 
-    Returns the id and step of the name's run. The id is "" if the record still exists.
+    Returns the id and step of the run that is then stored under `name`. The id is "" if the record still exists.
     """
     return _ask(client, name, abi.EMAD_UNDO_RELEASE)
 
 
 def cancel(client: Connection, name: str, timeout: float | None) -> None:
-    """Deletes the undo record, which makes the loads so far permanent."""
+    """Deletes the undo record, which makes the job's load_state_dict() calls so far permanent."""
     _ask(client, name, abi.EMAD_UNDO_CANCEL, timeout=timeout)
 
 

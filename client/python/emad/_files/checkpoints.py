@@ -54,7 +54,7 @@ _IN_STATE_DICT = "key='state_dict', "
 
 _DEPTH_MAX = 8  # Composer nests its EMA seven levels deep.
 
-_LEAST_PART = 8  # A group of tensors counts as an EMA only if it has at least 1/8 of the state's tensors.
+_LEAST_PART = 8  # To count as an EMA, a group must have at least 1/8 of the state_dict's tensors.
 
 # Modules with these names are usually EMAs, but in some training setups they are independent models.
 _TEACHER = re.compile(
@@ -70,7 +70,8 @@ def read(state: Mapping[str, Any], layout: Layout | None, module: torch.nn.Modul
     if layout is None:
         loaded = _lightning_read(state, module) or _mmengine_read(state) or _mmcv_read(state)
     else:
-        # Check for mmengine first. It stores the raw weights under 'ema_state_dict', and `layout` would match those.
+        # Check for mmengine first. Its 'ema_state_dict' holds the raw weights, which `layout` would mistake for the
+        # EMA.
         loaded = _mmengine_read(state)
     for name, part in [] if loaded is not None else _candidates(state):
         if name:
@@ -174,7 +175,7 @@ def _mmengine_read(state: Mapping[str, Any]) -> Loaded | None:
     fitting = (one for one in sorted(prefixes, key=len) if all(one + name in weights for name in names))
     prefix = next(fitting, None)
     beside = {} if prefix is None else {name: weights[prefix + name] for name in names}
-    # mmengine's own EMA classes have a "steps" buffer.
+    # A "steps" buffer identifies mmengine's own EMA classes, which the hook always swaps.
     is_swapped = "steps" in other or (names and _is_exchanged(state, beside))
     if not is_swapped:
         return None
@@ -187,7 +188,7 @@ def _mmengine_read(state: Mapping[str, Any]) -> Loaded | None:
 
 
 def _is_exchanged(state: Mapping[str, Any], beside: Mapping[str, Any]) -> bool:
-    """Returns whether mmengine's hook swapped the weights of an EMA class from another library.
+    """Returns whether mmengine's EMAHook swapped the EMA and the raw weights, for EMA classes other than mmengine's.
 
     `beside` holds the tensors of 'state_dict' that have the same names as those in 'ema_state_dict'.
     """
@@ -239,7 +240,7 @@ def _marked_read(weights: Mapping[str, torch.Tensor]) -> Loaded | None:
 
 def _left_out(weights: Iterable[str], averaged: Collection[str]) -> list[str]:
     """Returns the names in `weights` that look like parameters but have no EMA."""
-    # Ignore buffers. A name counts as a parameter if it ends like an averaged one, for example in "weight".
+    # To tell parameters from buffers, check whether a name ends like one that has an EMA, such as in "weight".
     kinds = {str(name).rpartition(".")[2] for name in averaged}
     return [name for name in weights if name not in averaged and str(name).rpartition(".")[2] in kinds]
 
@@ -290,8 +291,8 @@ def _lightning_read(state: Mapping[str, Any], module: torch.nn.Module | None) ->
     loaded = None
     averaging = state.get("averaging_state")
     extras = state["emad"] if isinstance(state.get("emad"), Mapping) else {}
-    # With sharded strategies, emad's callback keeps the raw weights in 'state_dict' and stores the EMA separately. That
-    # remains so after the checkpoint is consolidated.
+    # With sharded strategies, emad's callback leaves the raw weights in 'state_dict' and stores the EMA separately,
+    # even in a consolidated checkpoint.
     apart = {} if "current_model_state" in state else named(weights, BESIDE) or named(extras.get("values", {}))
     if apart:
         loaded = Loaded(apart, "lightning", _first_count(averaging or extras, ("n_averaged", "updates")))
@@ -333,9 +334,9 @@ def _is_called_average(part: str) -> bool:
 def _attributes(
     state: Mapping[str, Any], is_called: Callable[[str], Any]
 ) -> tuple[dict[str, dict[str, Any]], dict[str, Any]]:
-    """Groups the entries of a state by the first submodule in their path whose name `is_called` accepts.
+    """Groups a state_dict's entries by the outermost submodule whose name satisfies `is_called`.
 
-    Returns the groups by key prefix, the most reliable names first, and the remaining entries.
+    Returns the groups by key prefix, in the order of _KEYS, and the entries that are in no group.
     """
     found: dict[str, dict[str, Any]] = {}
     others: dict[str, Any] = {}
@@ -357,7 +358,7 @@ def beside_weights(state: Mapping[str, Any], from_lightning: bool, key: str = ""
 
     Args:
         state: The model's state_dict.
-        from_lightning: Trust a well-known EMA attribute name even if no weights have matching names.
+        from_lightning: Accept a submodule with a usual EMA name even if its tensors match no weights.
         key: The `key=` argument that selects this state_dict, to be quoted in messages.
     """
     attributes, others = _attributes(state, _is_called_average)
@@ -426,7 +427,7 @@ def _beside_averages(weights: Iterable[str], averages: Collection[tuple[str | No
 def _together(found: Mapping[str, tuple[str | None, Loaded]], others: Iterable[str], key: str) -> Loaded:
     """Combines the EMAs of several submodules into one.
 
-    The EMA of a single model keeps its relative names. EMAs of individual layers get the full names of their weights.
+    If there is one EMA of a whole model, its keys are unchanged. Per-layer EMAs get their layer's prefix added.
     """
     prefixes = [str(own) for own, _ in found.values()]
     if len(set(prefixes)) < len(found):
@@ -435,7 +436,7 @@ def _together(found: Mapping[str, tuple[str | None, Loaded]], others: Iterable[s
             f"it holds several averages of the same weights: {key}strip= (--strip) takes one of {listed}"
         )
     (first, (own, loaded)), *more = found.items()
-    # The EMA is of one layer if it has its own "weight" or is named `.ema`, and the model has weights outside it.
+    # The EMA covers a single layer if it has a top-level "weight" or is named `.ema`, and the model has other weights.
     is_layer = (first.endswith(".ema.") or "weight" in loaded.tensors) and not all(
         name.startswith(str(own)) for name in others
     )
@@ -528,7 +529,7 @@ def part(state: Mapping[str, Any], key: str) -> Any:
 
 
 def by_name(part: Any) -> Mapping[str, Any]:
-    """Returns the children of a dict or list, keyed by strings. An mmcv state gets an extra child "ema_"."""
+    """Returns the items of a dict or list by string key. For mmcv, the extra key "ema_" selects the "ema_" copies."""
     if isinstance(part, Mapping):
         inside = {str(key): value for key, value in part.items()}
         return {**inside, "ema_": _mmcv_sides(inside)[1]} if _twins(inside) else inside
@@ -556,7 +557,7 @@ def may_have_weights(state: Any, depth: int = 0) -> bool:
 
 
 def tensors_alone(state: Mapping[str, Any]) -> dict[str, torch.Tensor]:
-    """Returns the top-level tensors of a state, or {} if it also has nested tensors, which would be lost."""
+    """Returns the top-level tensors of a state. Returns {} if it also has nested tensors, so as not to drop those."""
     rest = {
         name: value for name, value in state.items() if not (isinstance(value, torch.Tensor) or is_extra(str(name)))
     }
@@ -592,7 +593,7 @@ def strip(tensors: dict[str, torch.Tensor], prefix: str) -> dict[str, torch.Tens
 
 
 def fit(tensors: dict[str, torch.Tensor], names: list[str]) -> dict[str, torch.Tensor]:
-    """Renames tensors to a module's `names`, if they have an extra prefix (as in Lightning) or lack the dots."""
+    """Renames tensors to match a module's `names`, by removing a prefix (Lightning) or restoring dots (LitEma)."""
     if not names or any(name in tensors for name in names):
         return tensors
     if lack_points(tensors):

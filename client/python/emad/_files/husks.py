@@ -58,7 +58,7 @@ class Husk(dict[Any, Any]):
     attributes: Mapping[str, Any]
     pickled_state: Any = None
 
-    __hash__ = object.__hash__  # type: ignore[assignment]  # An enum member may be a dict key.
+    __hash__ = object.__hash__  # type: ignore[assignment]  # Pickled objects, such as enums, may be dict keys.
 
     def __getattr__(self, name: str) -> Any:
         try:
@@ -99,7 +99,7 @@ class Unpickler(pickle.Unpickler):
 
 
 def _attributes_of(husk: Husk) -> Mapping[str, Any]:
-    """Returns an object's attributes, even if NVIDIA's `persistence` module has wrapped it with its source code."""
+    """Returns an object's attributes, including those of classes that use StyleGAN's `persistence` decorator."""
     is_wrapped = not husk.attributes and len(husk.arguments) == 1 and isinstance(husk.arguments[0], Mapping)
     if is_wrapped:
         state = husk.arguments[0].get("state")

@@ -1,7 +1,7 @@
 """Writes the mean of several PyTorch checkpoints, either into a copy of the newest one or as a safetensors file.
 
-The copy keeps the newest file's pickle, so every object in it loads as before. Means are written through each tensor's
-own strides, because its storage may also hold other tensors, such as an optimizer's.
+The copy keeps the newest file's pickle, so every object in it loads as before. Only each weight's own elements are
+overwritten, because its storage may also hold other tensors, such as an optimizer's.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ Progress = Callable[[int, int], object]
 
 
 def _steps_of(checkpoints: Sequence[Checkpoint]) -> list[int] | None:
-    """Returns each checkpoint's step, or None. It uses the first counter that all have and whose values differ."""
+    """Returns each checkpoint's step, or None. It uses the first step key that all have, with differing values."""
     for key in checkpoints[0].steps:
         steps = [_count_of(checkpoint.steps.get(key)) for checkpoint in checkpoints]
         is_informative = len(set(steps)) > 1 or len(steps) == 1
@@ -217,7 +217,7 @@ class Merge:
         return places
 
     def _copy_warnings(self) -> list[str]:
-        """Returns warnings about tied weights, EMA metadata and master weights that the merged copy gets wrong."""
+        """Returns warnings if the merged copy has conflicting tied weights, or stale metadata or master weights."""
         ties = ((names[0], other) for names in self._names_by_place().values() for other in names[1:])
         warnings = [
             f"'{first}' and '{other}' share their memory in the newest file but not in all, so both get the mean of "
@@ -300,7 +300,7 @@ def _gaps(targets: Sequence[Target], file_size: int) -> Iterator[tuple[int, int]
 
 
 def _renew_checksums(file: BinaryIO, changed: list[int]) -> None:
-    """Recomputes the CRC of each zip entry with an offset in `changed`, a sorted list (PKWARE's APPNOTE.TXT, 4.3)."""
+    """Recomputes the CRC of each zip entry that contains one of the sorted `changed` offsets (APPNOTE.TXT, 4.3)."""
     descriptor = file.fileno()
     with zipfile.ZipFile(file) as archive:
         entries, record = archive.infolist(), archive.start_dir

@@ -44,7 +44,7 @@ def in_order(tensors: Mapping[str, torch.Tensor]) -> list[torch.Tensor]:
 
 
 def _have_order(weights: Mapping[str, Any]) -> bool:
-    """Returns whether the keys are still in module order. safetensors sorts the keys of each dtype alphabetically."""
+    """Returns whether the keys seem to be in module order, and not sorted by dtype and name as safetensors does."""
     rows = [(str(name), value.dtype) for name, value in weights.items() if isinstance(value, torch.Tensor)]
     return len(rows) < 2 or any(
         name > after and dtype == other for (name, dtype), (after, other) in zip(rows, rows[1:])
@@ -79,7 +79,7 @@ def lack_points(tensors: Mapping[str, torch.Tensor]) -> bool:
 
 
 def without_mark(prefix: str) -> str:
-    """Removes "ema" from a key prefix, to get that of the weights: "conv1_ema." and "conv1.ema." give "conv1."."""
+    """Returns the weights' key prefix for an EMA's prefix, such as "conv1." for "conv1_ema." or "conv1.ema."."""
     outer, point, name = prefix[:-1].rpartition(".")
     rest = "_".join(word for word in name.split("_") if word.lower() != "ema")
     parts = [part for part in f"{outer}{point}{rest}".split(".") if part and part not in WRAPPER_PARTS]
@@ -100,7 +100,7 @@ def unmarked(name: str) -> Iterator[str]:
 
 
 def shapes_of(state: Mapping[Any, Any]) -> dict[str, Any]:
-    """Returns the shape of each entry by canonical name, or None for entries that are not tensors."""
+    """Maps each name, without wrapper prefixes such as "module.", to its shape, or to None for non-tensors."""
     return {canonical_name(str(name)): getattr(value, "shape", None) for name, value in state.items()}
 
 

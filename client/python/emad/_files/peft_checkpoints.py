@@ -40,12 +40,12 @@ def checkpoint_without(ema: Path) -> Iterator[Path]:
 
 
 def link_raw_adapter(ema: Path) -> None:
-    """Links the raw adapter into a "default" subdirectory, so that a Trainer without emad's callback loads it too."""
+    """Links the trained adapter into a "default" subdirectory, so that a Trainer without emad's callback loads it."""
     checkpoint, links = ema.parent, ema.with_name(_DEFAULT)
     if not has_adapter(checkpoint):
         return
     shutil.rmtree(links, ignore_errors=True)
-    # With other adapter subdirectories, the Trainer treats "default" the same way with or without the EMA's.
+    # If there are other adapter subdirectories, the EMA's does not change how the Trainer loads "default".
     if list(filter(has_adapter, checkpoint.iterdir())) != [ema]:
         return
     links.mkdir()

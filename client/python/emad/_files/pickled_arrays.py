@@ -1,6 +1,6 @@
 """Unpickles NumPy arrays, scalars and dtypes as tensors and Python numbers.
 
-NumPy itself is not used, because it trusts what a pickle says about an array's memory.
+NumPy's own unpickling is avoided, because it does not validate the memory layout that a pickle describes.
 """
 
 from __future__ import annotations

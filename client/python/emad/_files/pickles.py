@@ -45,7 +45,7 @@ _OTHER_KINDS = {
 
 
 def _storage_of(data: bytes) -> Any:
-    """Loads a storage embedded in a plain pickle. PyTorch 2.16 refuses its legacy format with weights_only=True."""
+    """Loads a storage embedded in a plain pickle. PyTorch 2.16 cannot load these with weights_only=True."""
     # Allow only the legacy format here, because a zip archive might be a scripted module, which runs code.
     if data.startswith(_TORCH_MAGIC) and torch_takes_unpickler():
         return _torch_load(io.BytesIO(data))

@@ -1,8 +1,7 @@
 """Converts an EMA file between a model's in-memory tensors and those that save_pretrained() writes.
 
-transformers renames, fuses and stacks tensors when it loads a model, but inference engines read only the published
-form. The file's metadata records the conversion, so undoing it needs neither the model nor the same transformers
-version.
+transformers renames, fuses and stacks tensors when it loads a model, but inference engines read only the saved form.
+The file's metadata records the conversion, so undoing it needs neither the model nor the same transformers version.
 """
 
 from __future__ import annotations
@@ -91,9 +90,9 @@ def as_in_memory(path: Path, saved: dict[str, torch.Tensor], metadata: Mapping[s
 
 
 def layout_difference(ema: Path, checkpoint: Path, averaged: Collection[str]) -> str:
-    """Describes what the EMA directory lacks in order to load like `checkpoint`, or returns "" if nothing.
+    """Returns why the directory `ema` cannot be loaded in the same way as `checkpoint`, or "" if it can.
 
-    `averaged` holds the model's tensor names, which distinguish extra weight files from other safetensors files.
+    `averaged` has the model's tensor names. They show which other safetensors files in `checkpoint` hold weights.
     """
     if (checkpoint / "config.json").exists() and not (ema / "config.json").exists():
         return "it has no config.json"
@@ -145,14 +144,14 @@ def _write(
 
 
 def _sources(recipe: Recipe) -> list[str]:
-    """Returns the names of the tensors that a recipe reads."""
+    """Returns the names of the in-memory tensors from which a saved tensor is built."""
     names: list[str] = []
     renamed(recipe, names.append)
     return names
 
 
 def _gather(recipe: Recipe, tensors: Mapping[str, torch.Tensor]) -> torch.Tensor:
-    """Evaluates a recipe as a flat tensor. The elements are copied only if they are not contiguous."""
+    """Builds a saved tensor, flattened, from the in-memory `tensors`. It avoids a copy where possible."""
     if isinstance(recipe, str):
         return tensors[recipe].view(-1)
     if recipe[0] == "view":

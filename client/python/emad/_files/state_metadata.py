@@ -1,6 +1,6 @@
-"""Stores emad's extra data in a state_dict's `_metadata`, so that its keys match those of other EMA libraries.
+"""Stores emad's extra data in a state_dict's `_metadata`, so the state_dict has the same keys as in other libraries.
 
-A fingerprint ties the data to the tensors' values, because the tensors may later be overwritten or replaced.
+The data includes a fingerprint of the tensors, so that it is ignored if they are later overwritten or replaced.
 """
 
 from __future__ import annotations

@@ -27,7 +27,7 @@ STEP_KEYS = ("global_step", "step", "steps", "iteration", "iter", "epoch")
 
 class Dtype(NamedTuple):
     name: str  # The safetensors name, or "" if that format lacks the dtype.
-    storage: str  # The storage class in pickles, or "" for newer dtypes, which have none.
+    storage: str  # The name of the torch storage class, or "" for newer dtypes, which have none.
     numpy: str  # The NumPy type code for the raw bits. It ends with the element size.
     is_float: bool = False
 

@@ -37,7 +37,7 @@ class Term(NamedTuple):
 
 
 def boxes(shape: tuple[int, ...], blocks: Sequence[Block]) -> Iterator[Box]:
-    """Splits a tensor into boxes that are small enough to span only a short byte range in each of the blocks."""
+    """Splits a tensor into slices, each small enough to span only a short byte range in every file."""
     strides = [max(1, *along) for along in zip(*(block.strides for block in blocks))]
     pending = [Box((0,) * len(shape), shape)] if all(shape) else []
     while pending:

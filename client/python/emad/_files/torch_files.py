@@ -1,4 +1,4 @@
-"""Writes files named like best.pt in torch.save() format, because users will open them with torch.load()."""
+"""Writes outputs named *.pt, *.ckpt and so on in torch.save() format, since users open them with torch.load()."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def is_torch_name(path: Path) -> bool:
 
 
 def is_torch_checkpoint(path: Path) -> bool:
-    """Returns whether a path is a zip archive, pickle or distributed checkpoint, like emactl's torch_merge_is()."""
+    """Returns whether a path looks like a torch.save() file or a distributed checkpoint. Mirrors torch_merge_is()."""
     if os.path.isdir(path):
         return any(path.glob("*.distcp"))
     if not (os.path.isfile(path) and os.access(path, os.R_OK)):

@@ -32,7 +32,7 @@ _DTYPES = {
 
 # Require five digits, because a file such as "fold-1-of-5.pt" is a whole model and not a shard.
 _PART = re.compile(r"(.+)-(\d{5,})-of-(\d{5,})(\..+)")
-# Accelerate's save_state() numbers additional models in this way.
+# Accelerate's save_state() names the second and later models "model_1.safetensors" and so on.
 _FURTHER_MODEL = re.compile(r"(pytorch_)?model(_fsdp)?_\d+\.(safetensors|bin)")
 _PICKLE = re.compile(r".+\.(bin|ckpt|pkl|pt|pth)")
 _WEIGHTS = re.compile(r"(diffusion_pytorch_model|model|pytorch_model)([._-].+)?\.(safetensors|bin)")
@@ -176,7 +176,7 @@ def _names_in(path: Path) -> set[str]:
 
 
 def read_safetensors(path: Path) -> tuple[dict[str, torch.Tensor], dict[str, str]]:
-    """Returns a file's tensors, in their in-memory form and with tied aliases, and its metadata."""
+    """Returns a file's tensors and metadata. Undoes save_pretrained()'s conversion, and adds tied aliases."""
     with _opened(path) as file:
         tensors, metadata = {name: file.get_tensor(name) for name in file.keys()}, file.metadata() or {}  # noqa: SIM118
     tensors = as_in_memory(path, tensors, metadata)

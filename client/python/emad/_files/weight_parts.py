@@ -36,7 +36,7 @@ class Part:
     tensors: dict[str, StoredTensor]
     unsupported: dict[str, Unsupported]
     is_state_dict: bool
-    # If this part is inside an optimizer or replay buffer, keys[:training_depth] is the path of that. Otherwise -1.
+    # If this part is inside an optimizer or replay buffer, the length of that object's path in `keys`. Otherwise -1.
     training_depth: int
 
     @property
@@ -62,8 +62,6 @@ class Part:
 
 @dataclass
 class Selection:
-    """The tensors to average."""
-
     tensors: dict[str, StoredTensor] = field(default_factory=dict)  # The keys are the tensors' full names.
     # The number of selected tensors in each part, by the part's key.
     counts: dict[str, int] = field(default_factory=dict)
@@ -173,7 +171,7 @@ class Checkpoint:
         selection = Selection()
         prefix = f"{key.rstrip('.')}." if key and key != TOP else ""
         if prefix:
-            # The key may point into an optimizer's state, but optimizers that are nested below the key are skipped.
+            # Skip optimizer state that is nested under `key`, unless `key` itself points at or into the optimizer.
             parts = [
                 part for part in self._parts if len(".".join(part.keys[: max(0, part.training_depth)])) < len(prefix)
             ]

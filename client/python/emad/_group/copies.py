@@ -1,14 +1,14 @@
 """Shares one EMA among DistributedDataParallel replicas: rank 0 updates it, and the other ranks only read it.
 
-A script may create the EMA on rank 0 alone, so rank 0 never waits for the others. It writes a message (a Note) to
-torch.distributed's key-value store. The other ranks read that note, and then read the EMA from the daemon. If each host
-has its own daemon, the first rank on each host updates a copy of the EMA for the ranks there.
+A script may create the EMA on rank 0 alone, so rank 0 never waits for the others. Instead it writes a message, called a
+note, to torch.distributed's key-value store. The other ranks read that note, and then read the EMA from the daemon. If
+each host has its own daemon, the first rank on each host updates a copy of the EMA for the ranks there.
 
 Rank 0 writes another note whenever the other ranks must read the EMA from a different source: after it loads a
 state_dict, and once it has decided whether to resume the run (see _ema/resume/replicas.py).
 
-The store may be older than the job, because torchrun keeps it when it restarts the ranks. A note is therefore valid
-only while the EMA object that wrote it still exists.
+The store may hold stale notes, because torchrun keeps it when it restarts the ranks. A note is therefore valid only
+while the EMA object that wrote it still exists.
 """
 
 from __future__ import annotations
@@ -39,30 +39,29 @@ from .replica_check import ReplicaCheck
 if TYPE_CHECKING:
     from .._client import Client
 
-# The minimum time to wait for rank 0's note. The wait is extended while the daemon makes progress.
+# The minimum time to wait for rank 0's message in the store. The wait is extended while the daemon makes progress.
 _NOTE_SECONDS_MIN = 60.0
 _OTHER_SECONDS = 5.0  # how much longer to wait for rank 0 once it has created a different EMA instead
 _POLL_SECONDS = 0.5
-_NOTE_POLL_SECONDS = 0.05  # the interval for polling the store
+_NOTE_POLL_SECONDS = 0.05
 _BEGIN_SECONDS = 0.02  # the interval for polling a newly registered EMA that has no version yet
 
-_counts: dict[str, int] = {}  # numbers this process's EMAs and notes, to give all ranks the same store keys
+_counts: dict[str, int] = {}  # per-key counters, from which all ranks derive the same store keys
 
 
 class Note(NamedTuple):
-    """The state of the EMA, which the rank that updates it sends to the other replicas."""
+    """A message about the EMA's state. The rank that updates the EMA (the "writer") sends it to the other replicas."""
 
     model: str
-    """The name of the EMA."""
     updates: int
     """The EMA's update count when the note was written."""
     schedule: str
     phase: str
     """The name of the writer's current Phase (see _ema/record.py), such as "OPEN"."""
     ids: Sequence[Sequence[str]]
-    """The run's ids and origins."""
+    """The run's current ids and its original ids on all nodes (see Record.ids)."""
     is_registered: bool
-    """False while the stored run of this name has different tensors and the writer has not replaced it yet."""
+    """False until the writer has replaced a stored run that has the same name but different tensors."""
     is_rollback: bool
     """Whether the run was rolled back. The other ranks must not wait for the discarded steps."""
     stored_step: int = 0
@@ -70,9 +69,9 @@ class Note(NamedTuple):
     loads: int = 0
     """How many state_dicts the writer has loaded."""
     starts_new: bool | None = None
-    """Whether the writer expected a new run to start when it read the EMA. None if it has not read the EMA."""
+    """Whether the writer's last read of the EMA assumed a new run instead of a resume. None if it has not read it."""
     held: Mapping[str, Any] | None = None
-    """The shared-memory address of a loaded EMA that the writer keeps in its own memory, if any."""
+    """The shared-memory address of a copy of the EMA to read instead of the daemon's, as after load_state_dict()."""
     may_be_undone: bool = False
     """Whether the daemon will undo the writer's load_state_dict() if the writer exits now."""
     start: Sequence[str] = ()
@@ -80,9 +79,9 @@ class Note(NamedTuple):
     calls: int = 0
     """How often the writer's script has called update() so far."""
     has_failed: bool = False
-    """Whether the writer failed to make a change to the run that must precede its next update."""
+    """Whether the writer failed to prepare the run for the current update."""
     every: int | None = None
-    """The value of every=, or None while "auto" has not chosen an interval yet."""
+    """The update interval in steps, or None while every="auto" has not chosen one yet."""
 
 
 class Writer(NamedTuple):
@@ -94,7 +93,7 @@ class Writer(NamedTuple):
     process: int
     """The writer's process id as its daemon sees it, or -1 if that is unknown."""
     token: Sequence[str]
-    """The address of shared memory that is freed with the writer's EMA object, and so shows whether that is alive."""
+    """The address of a shared-memory block that is freed with the writer's EMA object, for liveness checks."""
 
     def is_there(self, client: Client, model: str) -> bool:
         """Returns whether the writer's EMA object still exists. Returns True if the writer uses another daemon."""
@@ -132,7 +131,7 @@ def is_replicated(parameters: Iterable[torch.Tensor]) -> bool:
 
 
 def replicas_of(name: str | None, shapes: Mapping[str, Sequence[int]]) -> Any:
-    """Returns the process group that shares the EMA of an unwrapped model, or None if this rank has its own EMA.
+    """Returns the process group that shares the EMA of a model without a DDP wrapper, or None if it is not shared.
 
     Scripts often create the EMA before DistributedDataParallel, or from its ``.module``. A rank then shares rank 0's
     EMA if that has the same name and tensors. Rank 0 never waits, because it may be the only rank that creates an EMA.
@@ -155,14 +154,14 @@ def replicas_of(name: str | None, shapes: Mapping[str, Sequence[int]]) -> Any:
     def has_time_left() -> bool:
         return time.monotonic() < deadline and not patience.is_over()
 
-    # Adding 0 reads a counter without blocking; PyTorch 1.13 has no Store.check(). The store raises RuntimeError once
-    # rank 0, which hosts it, has exited.
+    # store.add(key, 0) reads a counter without blocking (PyTorch 1.13 has no Store.check()). It raises RuntimeError
+    # once rank 0, which hosts the store, has exited.
     with (
         warn_if_slow("the EMA", lambda: "rank 0, to see whether it makes the same one"),
         contextlib.suppress(RuntimeError),
     ):
         while not store.add(made, 0) and has_time_left():
-            # Rank 0 has created a different EMA, either instead of this one or just before it.
+            # Rank 0 has created a different EMA. It may still create this one next, so wait a little longer.
             if store.add(f"emad/made/{number}", 0):
                 deadline = min(deadline, time.monotonic() + _OTHER_SECONDS)
             time.sleep(_NOTE_POLL_SECONDS)
@@ -187,26 +186,26 @@ class Copies:
         """`name` must be the same on all replicas."""
         self.is_first = torch.distributed.get_rank(group) == 0
         self.elsewhere: tuple[Note, Writer] | None = None
-        """Rank 0's note and its writer, if this rank updates the copy of the EMA at another host's daemon."""
+        """Rank 0's first note and its identity, if rank 0 uses another daemon and this rank updates this host's EMA."""
         first = torch.distributed.get_global_rank(group, 0)
         # A later EMA of the same name gets its own key, because the two may be updated in any order.
         self._key = f"emad/{first}/{count_of(f'{first}/{name}')}/{name}"
         self.check = ReplicaCheck(self._key)
         before = torch.distributed.get_global_rank(group, max(0, torch.distributed.get_rank(group) - 1))
-        # This is the distance in ranks to the previous replica. The ranks in between hold other shards.
+        # The difference in global rank to the previous replica. The ranks in between hold other parts of the model.
         self._distance = abs(torch.distributed.get_rank() - before)
         self._read_key = self._key  # the key prefix of the notes that this rank reads
         self._store = rendezvous.store()  # kept, as a job may destroy its process group before it closes the EMA
         self._start: Sequence[str] = ()  # the shared-memory address of the model's initial weights
-        self._last: tuple[Note, Writer] | None = None  # the note that was read last
+        self._last: tuple[Note, Writer] | None = None
         self._writer: Writer | None = None  # identifies this process in the notes that it writes
-        self._token: object = None  # keeps Writer.token alive
+        self._token: object = None  # the shared memory that Writer.token refers to
 
     def share(self, weights: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor] | None:
         """Returns a copy of the weights in shared memory. The first rank creates it, and the others map it.
 
-        The first rank must call this before it writes its first note. The result is None if that rank has already freed
-        the copy, and empty if this process cannot access it.
+        The first rank must call this before write_note(), which sends the copy's address. Other ranks get None if the
+        copy was already freed, and {} if they cannot access it.
         """
         if self.is_first:
             copy, self._start = shared_copy.create(weights)
@@ -221,7 +220,7 @@ class Copies:
         return {name: copy[name] for name in alike if copy[name].shape == weights[name].shape}
 
     def write_note(self, client: Client, note: Note) -> None:
-        """Writes a note for the other ranks. Only the first note needs the daemon, which may fail or restart later."""
+        """Sends `note` to the other ranks. It queries the daemon only initially, as the daemon may be down later."""
         store, writer = self._store, self._writer
         if store is None:
             return
@@ -235,7 +234,7 @@ class Copies:
         for key in [self._key_at(writer.instance)] if self.elsewhere else [self._key, self._key_at(writer.instance)]:
             numbered = _next(key)
             store.set(numbered, json.dumps([note._replace(start=self._start), writer]))
-            store.add(f"{numbered}/written", 1)  # unlike the note, a counter can be read without waiting
+            store.add(f"{numbered}/written", 1)  # readers poll this counter, because store.get() would block
 
     def next_note(self, client: Client) -> Note:
         """Waits for the next note from the rank that updates the EMA at this rank's daemon."""
@@ -255,7 +254,7 @@ class Copies:
                     return
                 yield note
                 number += 1
-        except TimeoutError:  # report it now, or the caller's next request would time out too
+        except TimeoutError:  # swallowing it would only make the caller's next request time out too
             raise
         except (RuntimeError, Error):
             return
@@ -287,7 +286,7 @@ class Copies:
         return None
 
     def of_first(self, topic: str, mine: int, seconds: float) -> int:
-        """Broadcasts rank 0's number `mine` through the store. Rank 0 does not wait, as it may be the only caller."""
+        """Returns rank 0's `mine`, sent through the store. Rank 0 never waits, as it may be the only caller."""
         store, key = rendezvous.store(), _next(f"{self._key}/{topic}")
         if store is None:
             raise Error("these processes have no store in which the first one could tell the others")

@@ -1,14 +1,15 @@
 """Reshards an EMA when a run resumes on other nodes, or with its model sharded differently across them.
 
-Each daemon stores the slices that its ranks held before. Before training registers, the first rank of each node reads
-those slices, and the ranks exchange them. Each first rank then gives its daemon the slices that the node's ranks hold
-now, together with the EMA's step, counts and metadata.
+Each daemon still stores the slices of the old sharding. Before the job's trainers register, the first rank of each node
+reads those slices, and the ranks exchange them. Each first rank then sends its daemon the slices of the new sharding,
+together with the EMA's step, counts and metadata.
 
-The handover is a two-phase commit, for which the first rank registers at its daemon as two ranks. One of them pushes
-the values. The other holds no values, and completes the step only after all daemons have received theirs. Each daemon
-keeps its old version in memory until training registers, which happens after all daemons have committed. If a process
-or a daemon dies in between, the next launch still finds one complete EMA, because the daemons that have committed roll
-back if others have not.
+This is a two-phase commit. A daemon publishes a step only once all its ranks have pushed it, so the first rank
+registers as two ranks. One pushes the values. The other commits them with an empty push, after all daemons have
+received theirs.
+
+Each daemon keeps its old version in memory until the trainers register. If a crash leaves only some daemons committed,
+the next launch rolls those back, and so still finds one complete EMA.
 """
 
 from __future__ import annotations
@@ -74,8 +75,8 @@ def take_over(
 ) -> str:
     """Reshards the stored EMA if necessary, and returns the resume mode with which the ranks must register.
 
-    If a shard is lost, a new EMA starts unless `resume` is "must", because training can continue without the old one.
-    If the EMA is or was spread over several daemons, this is a collective: all ranks must call it.
+    A lost shard should not stop training, so a new EMA starts in that case, unless `resume` is "must". If the EMA is or
+    was spread over several daemons, this is a collective: all ranks must call it.
 
     Args:
         latest: The latest step at which the EMA may resume, or None for any step.
@@ -105,7 +106,7 @@ def _find_and_reshard(
     with contextlib.ExitStack() as stack:
         clients = {plan.number: client} if plan.rank == 0 or plan.node_count == 1 else {}
         try:
-            if plan.is_first:  # the daemons in former_urls get negative numbers
+            if plan.is_first:  # `clients` is keyed by rank, so give the daemons in former_urls negative keys
                 clients.update(
                     (-1 - i, stack.enter_context(_former(url, link_of(client).timeout)))
                     for i, url in enumerate(former_urls)
@@ -126,7 +127,7 @@ def _find_and_reshard(
 
 
 def _former(url: str, timeout: float | None) -> Client:
-    """Connects to a daemon that no rank of this job uses. If emad started it, it may have exited with its last job."""
+    """Connects to a daemon that only an earlier launch used. An auto-started one may have exited with that job."""
     try:
         return Client(url, timeout)
     except AwayError as error:
@@ -146,7 +147,7 @@ def _take_over(
 ) -> None:
     """Finds the newest complete EMA, and reshards it unless each daemon has the slices that its node's ranks hold.
 
-    `clients` and `own` cover the daemons that this rank reads. Their keys are the first ranks of the nodes.
+    `clients` and `own` have an entry for each daemon that this rank reads, keyed by the first rank of its node.
     """
     nodes = _gather_nodes(plan, own, failure)
     whole = newest_whole(nodes)
@@ -294,7 +295,7 @@ class _Move:
         self._parts = here
 
     def carry_out(self) -> None:
-        """Moves all profiles. This is a collective: all ranks must call it."""
+        """Reshards every profile of the EMA. This is a collective: all ranks must call it."""
         plan, profiles = self._plan, self._source.profiles
         values = {profile: dict(self._read(profile)) for profile in profiles}
         carrier: _Carrier | None = None
@@ -353,7 +354,7 @@ class _Move:
 
 
 def _shared(part: NodeBox, values: torch.Tensor, wanted: NodeBox) -> list[tuple[NodeBox, torch.Tensor]]:
-    """Returns the overlap of a shard with the wanted slice. An empty slice gets an empty tensor, for the dtype."""
+    """Returns the overlap of `part` and `wanted`. If `wanted` is empty, returns an empty tensor to convey the dtype."""
     if 0 in wanted.extent:
         return [(wanted, values.new_empty(wanted.extent))]
     shared = part.shared_with(wanted.offset, wanted.extent)
@@ -380,14 +381,14 @@ class _Rank(Trainer):
             return self._push(handle, step, _abi.EMAD_PUSH_WAIT if wait else 0, None)
 
     def close(self) -> None:
-        self._disk_check.is_wanted = False  # the job's own trainer registers next and checks the disk
+        self._disk_check.is_wanted = False  # the job's real trainer registers next, and does this check when it closes
         super().close()
 
     def _start(self, *_arguments: Any) -> None:
         self._note(self.info())
 
     def _tell_warning(self, more: str = "") -> None:
-        pass  # A warning about tensors that were not resumed would be wrong, because their values are pushed next.
+        pass  # Do not warn that tensors were not resumed: their values are about to be pushed.
 
 
 def _widest(dtypes: set[torch.dtype]) -> torch.dtype:
@@ -400,7 +401,7 @@ def _widest(dtypes: set[torch.dtype]) -> torch.dtype:
 
 
 class _Carrier:
-    """Gives a node's daemon its shard of the EMA, in a two-phase commit for which it registers as two ranks."""
+    """Sends a node's daemon its new shard of the EMA. Registers as two ranks: one pushes, and the other commits."""
 
     def __init__(
         self,
@@ -465,7 +466,7 @@ class _Carrier:
             )
 
     def follow(self, number: int) -> None:
-        """Commits the profiles of one round: the second rank pushes no values, which completes their step."""
+        """Commits one round's profiles with an empty push from the second rank, which lets the daemon publish them."""
         for name in self._rounds[number]:
             self._push(1, name, self._absent)
 

@@ -41,7 +41,7 @@ _E4M3_MAX = 464.0  # float8_e4m3fn rounds values up to this to its maximum, 448;
 
 
 class _Image(NamedTuple):
-    """The tensors and the metadata that a node's daemon has."""
+    """Describes the shard of the EMA that one node's daemon stores."""
 
     step: int
     updates: int

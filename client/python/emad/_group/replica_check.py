@@ -1,7 +1,7 @@
 """Warns if ranks that share an EMA as replicas have different parameters.
 
 This happens if a library shards a model without marking its parameters. During the first updates, each rank compares a
-digest of its parameters with the one that the fastest rank has written to torch.distributed's store. No rank waits for
+hash of its parameters with the one that the fastest rank has written to torch.distributed's store. No rank waits for
 another, so the fastest rank learns of a difference only at a later update, or when it reads the EMA.
 """
 
@@ -26,16 +26,15 @@ Replicated = Mapping[str, list[torch.Tensor]]
 
 
 class ReplicaCheck:
-    """Compares the replicas' parameters at updates 1, 2, 4 and so on, until the parameters have changed.
+    """Compares the replicas' parameters at updates 1, 2, 4 and so on, until training has changed the parameters.
 
-    One comparison is not enough, because different shards may be initialized alike and the learning rate may start at
-    0.
+    Different shards may be initialized alike, and stay equal while the learning rate is 0, so one check is not enough.
     """
 
     def __init__(self, key: str | None = None) -> None:
         """`key` must be the same on all ranks that share the EMA. None disables the check."""
         self._key, self._count = f"{key}/replicas", 0
-        # This is the update at which to compare next, or 0 when the check is over.
+        # The update at which to compare next, or 0 when the check is over.
         self._next = 0 if key is None or torch.distributed.get_world_size() == 1 else 1
         self._digests: dict[str, int] | None = None
         self._is_result_pending = False

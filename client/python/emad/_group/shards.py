@@ -61,17 +61,17 @@ class _Told(NamedTuple):
     mark: str
     host: str
     has_ranges: bool
-    """Whether the rank uses flat parameters (FSDP1, ZeRO-3), whose slices do not show what other ranks hold."""
+    """Whether the rank uses flat parameters (FSDP1, ZeRO-3), for which it cannot infer the other ranks' slices."""
     alike: list[list[str]]
     """The groups of names that refer to the same tensor (tied weights)."""
     known: set[str]
-    """The names of tied weights that the rank's daemon already stores."""
+    """The names in `alike` under which the rank's daemon already stores a tensor."""
     split: dict[str, int]
-    """Maps each parameter that is split into plain tensors (see split.py) to the id of this rank's shard."""
+    """Maps each tensor- or expert-parallel parameter (see split.py) to the id of this rank's shard of it."""
 
 
 Daemon = Callable[[], tuple[int, Collection[str]]]
-"""A function that returns the instance id of this rank's daemon, and the names of the EMA's tensors that it stores."""
+"""Returns the instance id of this rank's daemon, and the names of the tensors that the daemon stores for the EMA."""
 
 
 def _gather_rank_infos(
@@ -131,14 +131,14 @@ class Plan:
         self.node_count = len(nodes)
         self.attributes: dict[str, dict[str, Any]] = {MARK: _mark_of(every, nodes, instance)}
         self.is_marked = len(nodes) > 1
-        """Whether to mark the EMA as one shard of several. A single node does so only to resume a multi-node run."""
+        """Whether to set the `emad.nodes` attribute. A single-node job sets it only if it resumes a multi-node run."""
         hosts = [next(info.host for info in every if info.daemon == node) for node in nodes]
         self._node_by_rank = [nodes.index(info.daemon) for info in every]
         self._nodes = [f"node {node} ({host})" for node, host in enumerate(hosts)]
         self.ballot = int(every[0].mark, 16)
         self._steps = torch.zeros(STEPS_SHAPE, dtype=torch.float64, device="cpu")
         self.further: dict[str, Held] = {}
-        """Extra tensors to average. With several nodes this is STEPS, which reveals the steps that each averaged."""
+        """Tensors to average besides the model's: with several nodes, STEPS, a fingerprint of the averaged steps."""
         if len(nodes) > 1:
             one = Held(STEPS, STEPS_SHAPE, torch.float64, False, [whole_box(STEPS_SHAPE)], lambda: self._steps)
             self.further[STEPS] = one
@@ -155,11 +155,11 @@ class Plan:
 
         whole = _all_tensors(every)
         self.boxes = _boxes_at(here, whole, len(nodes) > 1)
-        """Maps the name of each of the daemon's tensors to its position in the full tensor."""
+        """Maps each tensor that this node's daemon stores to its position in the full tensor."""
         self.tensors = {key: (box.extent, *whole[box.tensor][1:]) for key, box in self.boxes.items()}
         self.own = _owned(here, self.boxes, whole, self.rank)
-        """Maps the name of each of the daemon's tensors to the (offset, extent) of the slices that this rank pushes."""
-        # These are the aliases of tied weights that the daemon stores as separate, duplicate tensors.
+        """Maps each tensor that this node's daemon stores to the (offset, extent) of the slices this rank pushes."""
+        # Aliases of tied weights that the daemon's existing run stores as separate tensors.
         self._twice = {name: first for name, first in all_tied.items() if {name, first} <= whole.keys()}
         self._name_tied()
 
@@ -173,7 +173,7 @@ class Plan:
         """Whether this rank's module has every tensor of the model. A pipeline stage does not."""
 
     def whole_shapes(self) -> dict[str, tuple[int, ...]]:
-        """Returns the full shapes of the tensors of which this node has shards, by their names in the model."""
+        """Returns the full shape of each tensor that this node has a shard of, keyed by its name in the model."""
         return {self.boxes[key].tensor: self.boxes[key].shape for key in self.tensors}
 
     def _name_tied(self) -> None:
@@ -208,8 +208,8 @@ class Plan:
     def all_gather(self, label: str, mine: Any) -> list[Any]:
         """Returns the value `mine` of every rank. This is a collective: all ranks must call it.
 
-        Do not use it for weights, because its buffers have no size limit. `label` names the exchange, so that ranks
-        which have reached different exchanges raise an error instead of misreading each other's values.
+        Do not use it for weights, because it sends everything in one buffer. `label` names the call site, so that ranks
+        which are out of step raise an error instead of misreading each other's values.
         """
         every: list[Any] = [None] * self._all
         with self._meeting.collective():
@@ -257,7 +257,7 @@ class Plan:
 
     @property
     def has_scattered(self) -> bool:
-        """Whether the job has several nodes and uses flat parameters."""
+        """Whether flat parameters (FSDP1, ZeRO-3) may be split across several nodes."""
         return self.node_count > 1 and self.has_ranges
 
     def scattered(self, shapes: Mapping[str, tuple[int, ...]]) -> list[str]:
@@ -283,7 +283,7 @@ class Plan:
             yield name, self.share(parts.get(name, []), lambda _: True)
 
     def begin_step(self, step: int | None) -> None:
-        """Sets the STEPS probe tensor for the step that is pushed next, or to zero if that step is unknown (None)."""
+        """Fills the STEPS tensor with a hash of the step that is pushed next, or with zeros if `step` is None."""
         if self.further:
             self._steps.copy_(torch.tensor(0 if step is None else steps_at(step), dtype=torch.float64, device="cpu"))
 
@@ -308,16 +308,14 @@ class Plan:
 
 
 class _Member(NamedTuple):
-    """A slice that this rank pushes."""
-
     place: Place
     own_name: str
-    """The canonical name of the module's tensor that contains the slice."""
+    """The name, without wrapper prefixes, of the local tensor that contains the slice."""
     box: Box
 
 
 class ShardPlaces:
-    """Holds references to the tensor slices that this rank sends to the daemon, with the same interface as Places."""
+    """Refers to the slices that this rank pushes, as Places does to the tensors of an unsharded module."""
 
     def __init__(self, plan: Plan, whole: Places):
         self.module = whole.module
@@ -344,7 +342,7 @@ class ShardPlaces:
             self.places += (member.place for member in members)
 
     def _pushed(self, name: str, tensor: str) -> list[tuple[str, Box]]:
-        """Returns the slices of the daemon's tensor `name` that this rank pushes, each with its local tensor's name."""
+        """Returns (local tensor name, slice) for each slice that this rank pushes to the daemon's tensor `name`."""
         boxes = {(box.offset, box.extent): (own_name, box) for own_name, (_, _, box) in self._by_key[tensor]}
         try:
             return [boxes[key] for key in self._plan.own.get(name, [])]
@@ -387,7 +385,7 @@ class ShardPlaces:
         return values
 
     def pushed_of(self, state: Mapping[str, torch.Tensor]) -> dict[str, list[torch.Tensor]]:
-        """Cuts the slices that this rank pushes out of `state`, which holds the daemon's tensors."""
+        """Returns the slices that this rank pushes, cut from `state`, whose tensors are shaped as at the daemon."""
         found: dict[str, list[torch.Tensor]] = {}
         for name, members in self._members.items():
             begin = self._plan.boxes[name].offset
@@ -396,7 +394,7 @@ class ShardPlaces:
         return found
 
     def _check_own_shards(self, state: Mapping[str, torch.Tensor]) -> None:
-        """Raises ManifestError if several ranks have loaded the same rank's shards.
+        """Raises ManifestError if several ranks have loaded the shards that a single rank saved.
 
         Megatron's shards have the same names and shapes on all ranks, so only equal values reveal this mistake. This is
         a collective: all ranks must call it.
@@ -439,7 +437,7 @@ class ShardPlaces:
 
 
 class _Table:
-    """Imitates a module's dict of parameters, so that a Place can refer to one slice of a local tensor."""
+    """Imitates `module._parameters`, but returns one slice of a local tensor, so that a Place can refer to a slice."""
 
     def __init__(self, held: Held, box: Box):
         self._held = held
@@ -484,9 +482,9 @@ def _mark_of(every: list[_Told], daemons: list[int], own: int) -> dict[str, Any]
     held: dict[int, set[tuple[str, Any]]] = {daemon: set() for daemon in daemons}
     for info in every:
         held[info.daemon].update((name, box) for name, (*_, boxes) in info.tensors.items() for box in boxes)
-    shards = list(dict.fromkeys(map(frozenset, held.values())))  # replicas hold the same slices
+    shards = list(dict.fromkeys(map(frozenset, held.values())))  # nodes with the same slices count as one shard
     launch = every[0].mark
-    # keep_id() replaces this id when a run is resumed.
+    # A new run uses the launch's id as its own. On resume, keep_id() restores the stored "id".
     return {
         "id": launch,
         "node": daemons.index(own),
@@ -522,7 +520,7 @@ def _check_split(every: list[_Told]) -> None:
 
 
 def _replicated(every: list[_Told], rank: int) -> dict[str, list[str]]:
-    """Returns the parameters whose slices on `rank` other ranks hold too, keyed by a hex bitmask of all holders."""
+    """Returns the parameters that `rank` replicates with other ranks, grouped by a hex bitmask of those ranks."""
     found: dict[tuple[int, ...], list[str]] = {}
     for name, own in sorted(every[rank].tensors.items()):
         if own[3] and not own[2]:
@@ -556,7 +554,7 @@ def _boxes_at(node: list[_Told], whole: Mapping[str, Any], is_part: bool) -> dic
         if not is_part:
             held = [(begin, shape)]
         elif has_no_elements:
-            held = [(begin, begin)]  # an empty slice gives the tensor's EMA the same dtype on all nodes
+            held = [(begin, begin)]  # store an empty slice, so that this tensor's EMA has the same dtype on all nodes
         for offset, extent in joined(held):
             box = NodeBox(tensor, shape, offset, extent)
             found[box.name] = box
@@ -568,7 +566,7 @@ def _owned(
 ) -> dict[str, list[tuple[Any, Any]]]:
     """Returns the (offset, extent) of the slices that this rank pushes, by the daemon's tensor names.
 
-    If several ranks hold a slice, the one with the fewest elements to push gets it. For buffers, the first rank does.
+    A slice that several ranks hold goes to the least loaded of them, or to the first of them if it is a buffer.
     """
     load = [0] * len(node)
     own: dict[str, list[tuple[Any, Any]]] = {}

@@ -29,7 +29,7 @@ _POLL_SECONDS = 0.05
 
 
 class Split(NamedTuple):
-    """This rank's split parameters."""
+    """This rank's parameters that tensor or expert parallelism splits into plain tensors."""
 
     names: list[str]
     replicas: Any
@@ -39,7 +39,7 @@ class Split(NamedTuple):
 
 
 def split_of(model: torch.nn.Module | None, places: Iterable[Place] = ()) -> Split | None:
-    """Returns this rank's split parameters, or None if there are none.
+    """Returns this rank's tensor- or expert-parallel parameters, or None if there are none.
 
     Pass `model` with its wrappers. For an EMA that has no model, pass its parameters as `places`.
     """
@@ -91,10 +91,10 @@ def has_one_name(name: str) -> bool:
 
 
 def refuse_early(parameters: Sequence[torch.Tensor], names: Sequence[str] | None, name: str | None) -> None:
-    """Raises if ranks with different shards give their EMAs the same name. It is for EMAs that register lazily.
+    """Raises if ranks with different shards give their EMAs the same name. For EMAs that contact the daemon later.
 
-    Without Megatron, only expert parameters are checked. A tensor-parallel attribute is not enough at this point,
-    because a DDP wrapper that is created later may show that the parameter is replicated.
+    Without Megatron, only expert parameters are checked. A parameter that is marked as tensor-parallel may still turn
+    out to be replicated, once the script wraps the model in DDP.
     """
     table = {
         names[index] if names else str(index): one
@@ -148,7 +148,7 @@ def claim(split: Split, name: str | None) -> Any:
     with warn_if_slow(
         "the EMA of a split model", lambda: f"the names of the other ranks' EMAs, up to {_WAIT_SECONDS:g} s"
     ):
-        # torchrun keeps the store when it restarts the ranks, so the counter includes earlier launches.
+        # The counter includes earlier launches, because torchrun keeps the store on restart. Hence the modulo.
         while store.add(call, 0) % torch.distributed.get_world_size() and time.monotonic() < deadline:
             time.sleep(_POLL_SECONDS)
     if store.add(f"{call}/refused", 0):

@@ -34,7 +34,7 @@ class Registration(Protocol):
 
 
 def begin(plan: Plan, trainer: Registration, timeout: float) -> None:
-    """Waits until the daemon has published the initial EMA, and then informs it that this is one shard of several.
+    """Waits for the daemon to publish the initial EMA, and then notifies it that other nodes hold further shards.
 
     The daemon then keeps its previous version too, because other nodes may lag behind by a step. All ranks must call
     this. Raises RefusedError if the daemon has rejected the initial weights.
@@ -44,8 +44,8 @@ def begin(plan: Plan, trainer: Registration, timeout: float) -> None:
             trainer.flush(max(timeout, _START_SECONDS))
         except TimeoutError:
             trainer.flush()  # keeps waiting as long as the daemon makes progress
-    # Set the step-dependent STEPS tensor to its value at the resumed step. Otherwise a node that has rolled back from a
-    # later step would mistake the initial weights for different ones.
+    # STEPS is a hash of the step that is pushed along with the weights, so set it for the resumed step. Otherwise a
+    # node that has rolled back from a later step would not recognize the initial weights.
     plan.begin_step(trainer.last_step)
     trainer.join_ballot(plan.ballot)
 
@@ -79,7 +79,7 @@ def _standing_of(node: str, client: Client, model: str, profile: str, refusal: s
 
 
 def choose_step(plan: Plan, client: Client, model: str, profile: str, refusal: str, failure: Exception | None) -> int:
-    """Returns the newest step that all nodes have reached. If this daemon no longer has it, returns its own newest.
+    """Returns the newest step that all nodes have reached, or this node's own newest if it has dropped that step.
 
     This is a collective: all ranks must call it. If any rank passes a `failure`, all ranks raise. All ranks warn if a
     daemon has rejected weights, or if the shards have averaged different steps.

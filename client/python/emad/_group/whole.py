@@ -32,13 +32,13 @@ class Average(NamedTuple):
     step: int
     updates: int
     steps: list[float]
-    """The EMA of the STEPS probe tensor, which shows which steps were averaged. Empty for a single-node run."""
+    """The EMA of the STEPS tensor, a fingerprint of which steps were averaged. Empty for a single-node run."""
     profiles: dict[str, Profile]
     tensors: dict[str, Shape]
 
 
 class Node(NamedTuple):
-    """Describes the EMA shard that a node has and the one that it needs. Its first rank sends this to all ranks."""
+    """The EMA shard that a node stores and the one that it needs now. The node's first rank sends this to all ranks."""
 
     average: Average | None
     held: dict[str, Shape]
@@ -66,7 +66,7 @@ def missing_at(nodes: Mapping[int, Node], whole: Mapping[int, Average] | None) -
 
 
 def _tensors_of(averages: Iterable[Average]) -> set[str]:
-    """Returns the names of the full tensors of which these EMAs have slices."""
+    """Returns the names of the full tensors that these EMA shards have slices of."""
     return {box_of(name, shape).tensor for average in averages for name, shape in average.tensors.items()}
 
 

@@ -37,7 +37,7 @@ class Box(NamedTuple):
         return own[self.flat_start : self.flat_start + math.prod(self.extent)].view(self.extent)
 
     def runs(self, shape: Shape) -> Iterator[tuple[int, int]]:
-        """Yields (start, count) for each contiguous run that the slice covers in the flattened full tensor."""
+        """Yields (start, count) for each contiguous range that the slice covers in the flattened full tensor."""
         if not shape:
             yield 0, 1
             return
@@ -101,7 +101,7 @@ def boxes_of(tensor: Any) -> list[Box]:
 def _shard_order(tensor: Any) -> list[int]:
     """Returns the mesh dimensions in the order in which they shard the tensor.
 
-    Strided placements encode that order in their split factor, so for them it returns 0, 1, 2 and so on.
+    With _StridedShard, the default order is returned, because `split_factor` already accounts for the order.
     """
     default = list(range(len(tensor.placements)))
     entries = getattr(getattr(tensor, "_spec", None), "shard_order", None)
@@ -160,7 +160,7 @@ def _chunk(count: int, parts: int, part: int) -> tuple[int, int]:
 
 
 def _shard(runs: list[tuple[int, int]], groups: int, parts: int, part: int) -> list[tuple[int, int]]:
-    """Splits the runs into `groups` groups and each group into `parts` chunks, and returns chunk `part` of each."""
+    """Splits the indices in `runs` into `groups` groups of `parts` chunks each. Returns chunk `part` of each group."""
     total = sum(count for _, count in runs)
     found: list[tuple[int, int]] = []
     for group in range(groups):

@@ -51,7 +51,7 @@ class Held(NamedTuple):
     own: Callable[[], torch.Tensor]
     """Returns the current local tensor, which holds the values of `boxes`."""
     kind: Any = None
-    """The DTensor, or None for other tensors."""
+    """The module's tensor if it is a DTensor, or else None."""
     is_complex: bool = False
     """Whether the tensor is complex, and so is read as pairs of real numbers."""
     placed: Sequence[Placed] = ()
@@ -76,7 +76,7 @@ class Held(NamedTuple):
 
 
 def held_of(places: Places, placement: Placement | None = None) -> dict[str, Held]:
-    """Returns this rank's shard of each tensor, by canonical name. Raises TypeError for unsupported sharding."""
+    """Returns this rank's shard of each tensor, by unwrapped name. Raises TypeError for unsupported sharding."""
     reshard(places.module)
     flat, flat_parameters = _flat(places.module)
     found = {}
@@ -114,7 +114,7 @@ def _placement_if_known(module: torch.nn.Module) -> Placement:
         return {}
     try:
         return placement_of(module)
-    except Exception:  # noqa: BLE001  # If the placement is unknown, the model's EMA can only be a per-rank one.
+    except Exception:  # noqa: BLE001  # Without a placement, each rank can only have its own EMA.
         return {}
 
 
@@ -141,7 +141,7 @@ def reshard(module: torch.nn.Module) -> None:
         handle = _handle_of(child)
         # `_local_shard` does not exist before the first forward pass.
         own = None if handle is None else getattr(handle.flat_param, "_local_shard", None)
-        # If the addresses differ, the caller has unsharded the parameter on purpose with summon_full_params().
+        # Reshard only if the addresses match. Otherwise the caller is inside summon_full_params().
         if own is not None and own.data_ptr() == handle.flat_param.data_ptr():
             handle.reshard(True)
     for parameter in parameters_in(module):
@@ -150,7 +150,7 @@ def reshard(module: torch.nn.Module) -> None:
 
 
 def elements_of(module: torch.nn.Module, shape_in_ema: Callable[[str], Shape | None]) -> list[tuple[str, int, int]]:
-    """Returns (tensor name, start, count) for each run of flattened elements that this rank holds of a module.
+    """Returns (tensor name, start, count) for each contiguous range of a flattened tensor that this rank holds.
 
     `shape_in_ema` is called for padded tensors, because the EMA may store them with a different padding.
     """
@@ -186,7 +186,7 @@ def _held(place: Place) -> Held:
 
 
 class _Local:
-    """Returns the local shard of a DTensor, even after the module's DTensor has been replaced by another."""
+    """A callable that returns a DTensor parameter's local shard, even after the parameter has been replaced."""
 
     def __init__(self, place: Place, tensor: Any):
         self._place = place

@@ -42,7 +42,7 @@ def twin_to_load(module: torch.nn.Module, state: dict[str, Any]) -> Iterator[Any
             if is_dtensor(value) and is_whole:
                 value = torch.empty(value.shape, dtype=dtype, device="cpu")
             else:
-                # Move first and convert afterwards, to save GPU memory.
+                # Move to the CPU before casting, to save GPU memory.
                 value = to_cpu(to_cpu(value), dtype, copy=True)
             made[id(tensor)] = value if place.is_buffer else torch.nn.Parameter(value, requires_grad=False)
         return made[id(tensor)]
@@ -55,7 +55,7 @@ def twin_to_load(module: torch.nn.Module, state: dict[str, Any]) -> Iterator[Any
 def _on_cpu(module: torch.nn.Module) -> contextlib.AbstractContextManager[Any]:
     """Returns a context in which state_dict hooks can work on CPU shards of a GPU mesh.
 
-    A hook may redistribute a DTensor, which NCCL cannot do on the CPU, or create one, which moves it to the GPU.
+    Without it, redistributing a DTensor would fail with NCCL, and creating one would move its shard to the GPU.
     """
     tensors: Iterator[Any] = (place.raw() for place in Places(module).places)
     meshes = {one.device_mesh for one in tensors if is_dtensor(one) and one.device_mesh.device_type != "cpu"}

@@ -46,7 +46,7 @@ def _warn_waiting(who: str, whom: Callable[[], str]) -> None:
 
 
 def _named(whom: Callable[[], str]) -> str:
-    """Returns `whom()`, the missing ranks, or a generic text if the store does not answer in time."""
+    """Calls `whom()` to name the missing ranks. Returns a generic text if the store does not answer in time."""
     found = ["other ranks: nothing comes over the network"]
 
     def ask() -> None:
@@ -60,7 +60,7 @@ def _named(whom: Callable[[], str]) -> str:
 
 
 class Meeting:
-    """Each rank records in the store which call it has reached, so that waiting ranks can name the missing ones."""
+    """A barrier that can name missing ranks, because each rank records in the store which call it has reached."""
 
     def __init__(self, mark: str, number: int, names: Sequence[str]):
         """Joins a meeting.
@@ -76,9 +76,9 @@ class Meeting:
 
     @classmethod
     def at_start(cls, group: Any) -> Meeting:
-        """Returns the Meeting that the ranks use while they create an EMA. Getting it needs no collective.
+        """Returns the Meeting for the creation of an EMA, without communicating.
 
-        All ranks must create EMAs in the same order.
+        All ranks must create EMAs in the same order, because the store keys are numbered in that order.
         """
         first = 0 if group is None else torch.distributed.get_global_rank(group, 0)
         _starts[first] = count = _starts.get(first, 0) + 1

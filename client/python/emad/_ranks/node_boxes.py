@@ -22,10 +22,10 @@ T = TypeVar("T")
 _BYTES_AT_ONCE = 64 << 20
 
 MARK = "emad.nodes"
-"""The daemon attribute that marks shards on different nodes as one EMA. See emad.nodes in PROTOCOL.md."""
+"""The key of the attribute that identifies shards on different nodes as one EMA. See emad.nodes in PROTOCOL.md."""
 
 STEPS = "emad.steps"
-"""The name of a tensor whose values depend only on the step. Its EMA is equal on nodes that averaged the same steps."""
+"""The name of an extra tensor that holds a hash of the step. Its EMA differs if nodes averaged different steps."""
 
 STEPS_SHAPE = (16,)
 
@@ -36,7 +36,7 @@ _NAME = re.compile(r"(?s)(.+)\[(\d+:\d+(?:,\d+:\d+)*) of (\d+(?:,\d+)*)\]")
 
 
 class LostError(ManifestError):
-    """Raised when none of the daemons has some shard of the EMA."""
+    """Raised when a shard of the EMA is missing from all daemons."""
 
 
 class NodeBox(NamedTuple):
@@ -71,7 +71,7 @@ class NodeBox(NamedTuple):
 
 
 def box_of(name: str, shape: Shape) -> NodeBox:
-    """Parses the name of a daemon's tensor into the slice of the full tensor that it holds."""
+    """Parses a name such as "w[4:8,0:16 of 12,16]" into a slice. Any other name means the whole tensor."""
     found = _NAME.fullmatch(name)
     if found:
         runs = [tuple(map(int, run.split(":"))) for run in found[2].split(",")]

@@ -68,7 +68,7 @@ class OnCpu(TorchDispatchMode):
 
 
 def _is_collective(operator: Any, arguments: Any) -> bool:
-    """Returns whether an operator communicates. Collectives have non-tensor arguments such as a group; waits do not."""
+    """Returns whether an operator is a collective. Unlike wait_tensor(), those take non-tensor arguments."""
     is_distributed = "c10d" in operator.namespace or operator.namespace == "_dtensor"
     return is_distributed and len(_leaves(arguments, object)) > len(_leaves(arguments, torch.Tensor))
 

@@ -1,7 +1,7 @@
-"""Checks that a state saved by one Megatron rank fits the rank that loads it.
+"""Checks that a state_dict saved by one Megatron rank fits the rank that loads it.
 
-Each pipeline stage numbers its layers from 0, and each rank its experts, so tensors of the same name may be different
-weights. A state therefore records the position of its tensors in the full model.
+Each pipeline stage numbers its layers from 0, and each rank numbers its experts from 0. So the same name may mean
+different weights on different ranks. A state_dict therefore records the position of its tensors in the full model.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from .placement import Placement
 
 
 def record_of(placement: Placement) -> str:
-    """Returns the position of each tensor in the full model as JSON, or "" if the placement is empty."""
+    """Returns JSON with the position of each local tensor in the full model, or "" if the placement is empty."""
     return json.dumps(_boxes(placement)) if placement else ""
 
 
@@ -40,7 +40,7 @@ def contradiction(record: str, placement: Placement) -> str:
 
 
 def renumbered(stored: Collection[str], here: Collection[str]) -> str:
-    """Returns a name whose layer or expert index occurs in only one of the two collections, or "" if none does."""
+    """Returns a name that one collection has only with another layer or expert index, or "" if there is none."""
 
     def pattern(name: str) -> str:
         return re.sub(r"\b\d+\b", "0", name)

@@ -1,7 +1,7 @@
 """Finds where a Megatron rank's plain tensors belong in the full model, using its sharded_state_dict().
 
 Megatron's checkpoints stack layers and experts, and store the two halves of a gated MLP separately. So one local tensor
-consists of one or more slices, each of a full tensor with its own key. This module does not import Megatron.
+may consist of slices of several full tensors, each with its own key. This module does not import Megatron.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class Padded(Placed):
 
 
 Placement = Mapping[str, list[Placed]]
-"""Maps the canonical name of each local tensor to its slices."""
+"""Maps the name of each local tensor, without wrapper prefixes, to its slices."""
 
 
 def is_placeable(module: torch.nn.Module) -> bool:
@@ -41,7 +41,7 @@ def is_placeable(module: torch.nn.Module) -> bool:
 
 
 def placement_of(module: Any) -> Placement:
-    """Returns the positions of a module's tensors in the full model. Raises TypeError if any element has none."""
+    """Returns the positions of a module's tensors in the full model. Raises TypeError if any is partly unknown."""
     stages = [module] if hasattr(module, "sharded_state_dict") else module
     # Call sharded_state_dict() before reading tensor addresses, because an MoE router replaces its bfloat16 expert bias
     # by a float32 tensor when it is saved.

@@ -136,7 +136,6 @@ def _pairs(held: Held, name: str, own: Any, parts: Mapping[str, Parts]) -> Itera
 
 
 Scattered = dict[str, list[tuple[NodeBox, torch.Tensor]]]
-"""This rank's slices of some tensors, keyed by tensor name."""
 
 
 def averages(
@@ -217,7 +216,7 @@ def whole_of(tensor: Any) -> torch.Tensor:
 
 
 def unsharded(state: Mapping[str, Any], is_kept: bool) -> Any:
-    """Returns `state` with full tensors instead of DTensors if `is_kept` is set, and an empty dict otherwise.
+    """Gathers the DTensors in `state`. Returns the full state_dict on ranks that set `is_kept`, and {} on others.
 
     This is a collective: all ranks must call it. Tensors are gathered one at a time, so only ranks that keep the result
     need memory for all of it.

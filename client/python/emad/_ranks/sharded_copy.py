@@ -82,7 +82,7 @@ class ShardedCopy(torch.nn.Module):
                     model.train(self.training)
                     return model(*arguments, **options)
                 finally:
-                    # Layers that merged these weights in eval() must unmerge them before the swap ends.
+                    # Some layers, such as LoRA's, merge weights in eval(). Unmerge them before the swap ends.
                     if own_layers(model):
                         model.train(True)
         finally:

@@ -18,7 +18,7 @@ class Standing(NamedTuple):
     step: int = 0
     updates: int = 0
     steps: Sequence[float] = ()
-    """The EMA of node_boxes.STEPS, which reveals the steps that were averaged. Empty if the run lacks that tensor."""
+    """The EMA of the STEPS tensor, a fingerprint of which steps were averaged. Empty if the run has none."""
     refusal: str = ""
     """The reason why the daemon refused or skipped weights, if it did."""
 

@@ -67,7 +67,7 @@ class Handle:
 class Link:
     """The state that a Client shares with its trainers, views and scores.
 
-    It holds the C library's client, and tracks the objects that must be closed before that.
+    It holds the C library's client, and tracks the trainers and views that must be closed first.
     """
 
     handle: Handle
@@ -80,7 +80,7 @@ class Link:
         """The timeout that the user passed. With None, calls wait as long as the daemon makes progress."""
         self.is_closed = self._is_handle_closed = False
         self._node_count = node_count
-        self._lock = threading.RLock()  # Reentrant, as a signal handler may open a view while this thread does.
+        self._lock = threading.RLock()  # Reentrant, as a signal handler may open a view while the lock is held.
         self._opened: weakref.WeakSet[Closes] = weakref.WeakSet()
 
     def open(self, url: bytes | None, options: CClientOptions) -> None:
@@ -163,7 +163,7 @@ class Connection:
         self._link = Link(len(url) if isinstance(url, (list, tuple)) else 0, timeout)
 
     def _connect(self, url: str | None, files: Sequence[str | os.PathLike[str] | None]) -> None:
-        """Connects, and starts a daemon if needed when `url` is None. `files` holds the token and TLS options."""
+        """Connects to `url`. If that is None, starts a daemon if needed. `files` holds the token and TLS options."""
         if url is None:
             with reported(self._library):
                 _library.check(
@@ -188,11 +188,11 @@ class Connection:
         min_step: int | None = None,
         timeout: float | None = None,
     ) -> ImagePart:
-        """Copies `count` bytes from `offset` on out of a profile's image, which is its EMA as a safetensors file.
+        """Reads `count` bytes at `offset` of a profile's image, which is the EMA serialized as a safetensors file.
 
         Over TCP, only these bytes are transferred. With ``count=0``, the result just describes the newest version and
-        its size. Two calls may read different versions. If the range is outside the image, ArgumentError gives its
-        size.
+        its size. Two calls may read different versions. A range outside the image raises ArgumentError, whose message
+        gives the image's size.
         """
         buffer = ctypes.create_string_buffer(max(1, count_number(count, "count")))
         part = CRange(count_number(offset, "offset"), count, ctypes.addressof(buffer), step_number(min_step or 0))

@@ -13,7 +13,7 @@ from ._warn import ModelWarning, warn
 
 # The schedules that drop buffers by default. Keep this in sync with proto/schedule/schedule_table.c.
 _WITHOUT_BUFFERS = ("tf", "torch-ema", "diffusers", "torchtitan")
-# The reason that the warning gives if the EMA stores none, as with older releases.
+# The default reason in the warning, for EMAs that store none, such as those from older releases.
 _WHY = "they are not averaged; ema.save() in the training script writes them, too"
 
 
@@ -23,10 +23,10 @@ def drops_buffers(specification: str) -> bool:
 
 
 def lacks_of(metadata: Mapping[str, str], show: Callable[[], Mapping[str, Any]]) -> list[dict[str, Any]]:
-    """Describes the tensors that were never registered and those that the profile drops, in ``emad.lacks`` format.
+    """Returns the state_dict entries that an EMA lacks, in the format of the ``emad.lacks`` attribute.
 
-    `metadata` is a view's safetensors metadata. `show` queries the daemon, which must load the run to answer, so it is
-    called only if necessary.
+    They were either never sent to the daemon, or are dropped by the schedule. `metadata` is a view's safetensors
+    metadata. `show` makes the daemon load the run, so it is called only if necessary.
     """
     found = [json.loads(metadata.get("emad.attributes") or "{}").get(LACKS)]
     specification = ";".join(filter(None, (metadata.get("emad.schedule"), metadata.get("emad.rules"))))

@@ -30,13 +30,13 @@ Lower = Union[bool, Mapping[str, bool], None]
 """Whether lower values are better, either for all metrics of a call or by metric name."""
 
 WRITE_SECONDS = 600.0
-"""How long, at least, sending a score waits while the daemon's write to disk makes no progress."""
+"""The minimum timeout for sending a score. It restarts whenever the daemon's write to disk makes progress."""
 RESTART_SECONDS = 60.0
 """How long sending a score waits for an unreachable daemon. It is long, as the evaluation may have taken hours."""
 
 
 class Version(NamedTuple):
-    """Identifies the version at one daemon that a score belongs to."""
+    """Identifies the evaluated version of an EMA at one daemon."""
 
     client: Connection
     model: str
@@ -101,8 +101,6 @@ def read(client: Connection, model: str, timeout: float | None = None) -> dict[s
 
 
 class Kept(NamedTuple):
-    """The daemon's answer to keep()."""
-
     model: str
     """The model name under which the stored version can be read."""
     warning: str
@@ -111,7 +109,7 @@ class Kept(NamedTuple):
 def keep(version: Version, is_followed: bool = False) -> Kept:
     """Makes the daemon write a version to disk, so that it can still be scored when its evaluation ends.
 
-    Pass `is_followed` in all but the last of several calls, so that only the last waits for the run's first checkpoint.
+    With `is_followed`, the call does not wait for the run's first checkpoint. Set it in all but the last of a series.
     """
     model = create_string_buffer(256)
     warning = _ask(version, model, is_followed=int(is_followed)).warning
@@ -159,7 +157,7 @@ def as_floats(scores: Mapping[str, Any]) -> dict[str, float]:
 
 
 def _unknown(version: Version, names: list[str]) -> list[str]:
-    """Returns the metrics that the run has no score for yet, so that it is unknown whether lower is better."""
+    """Returns the metrics that are new to the run. For these, the daemon does not know yet whether lower is better."""
     try:
         known = (
             _retried(lambda: read(version.client, version.model, max(version.client.timeout, RESTART_SECONDS)))
@@ -198,7 +196,8 @@ def _send(version: Version, values: Mapping[str, float], lower: Mapping[str, boo
             repeated, is_best = members, bool(found.is_best)
     if repeated:
         with contextlib.suppress(NoVersionError, NoModelError):  # training was rolled back between the two requests
-            warning = _ask(version, **repeated).warning  # only this request waits until the scores are on disk
+            # Resend one score without is_followed, to wait until all are on disk.
+            warning = _ask(version, **repeated).warning
             if warning:
                 state = "the best so far" if is_best else "recorded"
                 warn(

@@ -39,7 +39,7 @@ class Trial:
 
     Attributes:
         std: The length: the standard deviation of the averaged steps, as a fraction of the run.
-        decay: The constant decay per step that averages over as many steps, for comparison. Do not pass it to an EMA
+        decay: The constant decay that gives an EMA of the same length, for comparison. Do not pass it to an EMA
             class, whose warm-up would shorten the average. Use `Tuned.advice` instead.
         error: The error with which the snapshots reconstruct this length. Above 0.05, there are too few snapshots.
         value: The metric, or None if the evaluation failed.
@@ -62,10 +62,10 @@ class Tuned:
         lower: Whether lower values counted as better.
         at_edge: Whether the best length is the shortest or the longest that was evaluated.
         few_snapshots: Whether the snapshots are too few to reconstruct lengths near the best well.
-        advice: The argument with which another run makes the best EMA, such as ``schedule="power:std=0.1;average=*"``.
+        advice: The argument that gives another run the best EMA, such as ``schedule="power:std=0.1;average=*"``.
             It is empty if all trials have the same value; `best` is then the middle one.
-        own: The run's own EMA, in its newest version. None if `snapshots` has only those, or it could not be read.
-        own_step: The step of that version.
+        own: The trial of the run's own, newest EMA. None if only snapshots are available, or if it could not be read.
+        own_step: The training step of that EMA.
         stored: The run's best score of this metric, with "step", "profile", "value" and "model" as in `Client.scores`.
             None if it has none. If that version is no longer on disk, it is the best one that is.
         stored_advice: How to export that version and at which step to tune, if it is better than `best`; else empty.
@@ -137,7 +137,7 @@ class Run:
 
 @dataclass(frozen=True)
 class Objective:
-    """The user's function, and how to call it."""
+    """The user's evaluation function, and how to call it."""
 
     evaluate: Callable[[Any], Any]
     score: str | None
@@ -307,7 +307,8 @@ def _own_trial(
         return None, None
     length = run.shown["profiles"][0].get("length") or math.nan
     std = float(f"{min(max(1, length) / max(1, run.shown['step']), _STD_MAX):.5g}")
-    path = directory / f"std-{std:g}.safetensors"  # the search cleans up files with such names
+    # Named like a trial's file, so that the search removes it if it is left over.
+    path = directory / f"std-{std:g}.safetensors"
     try:
         # part=True suppresses the warning about missing state_dict entries, which the other trials lack too.
         step = run.export(run.model, None, path, dtype=options.dtype and options.dtype.decode(), part=True).step
@@ -373,7 +374,7 @@ def _state_dict(path: Path) -> dict[str, Any]:
 
 
 def _describe(value: Any, depth: int = 0) -> str:
-    """Describes a function by its source and captured plain values. Omits addresses, which differ in each process."""
+    """Returns a function's source and captured plain values as text that is the same in every process."""
     if isinstance(value, (str, int, float, os.PathLike)):
         return repr(value)
     if not callable(value) or depth > 2:
@@ -389,5 +390,5 @@ def _describe(value: Any, depth: int = 0) -> str:
     for cell in getattr(function, "__closure__", None) or ():
         with contextlib.suppress(ValueError):  # the variable is not assigned yet
             captured.append(cell.cell_contents)
-    # A captured int is often a counter of calls, which must not keep the search from resuming.
+    # Ignore captured ints. They are often call counters, whose changing value would keep the search from resuming.
     return source + repr([_describe(part, depth + 1) for part in captured if not isinstance(part, int)])

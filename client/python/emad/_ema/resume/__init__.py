@@ -7,6 +7,6 @@
     actions     applies the action, which messages.py reports to the user
 
 A loaded state does not change the stored run until the job's next update, edit or score. loading.py checks it, and
-held.py serves the job's reads meanwhile. names.py waits for a name that is in use. undo.py has the exceptions, which
-change the run at once and have the daemon undo that if no update follows.
+held.py serves the job's reads meanwhile. If the run must change earlier, undo.py has the daemon revert the change
+unless an update follows. names.py waits for a run name that another job is using.
 """

@@ -31,7 +31,7 @@ class Actions:
         self.is_shard_lost = False
 
     def join(self, resume: str) -> None:
-        """Registers for the stored run without changing it, or creates one. Differences set `record.mismatch`."""
+        """Attaches to the stored run without changing it, or creates one. Sets `record.mismatch` if it does not fit."""
         session, options, topology = self._session, self._session.options, self._session.topology
         replaces = options.resume in ("never", "anew")
         try:
@@ -52,7 +52,7 @@ class Actions:
             session.commit(mismatch="tensors")
 
     def begin(self, decision: Decision, has_archive: bool) -> None:
-        """Carries out the constructor's decision."""
+        """Carries out the decision that was made when the EMA was constructed."""
         session = self._session
         if decision.action is Action.REFUSE:
             assert session.record.refusal is not None
@@ -84,7 +84,7 @@ class Actions:
             self._rejoin()
 
     def prepare(self, facts: Facts, decision: Decision) -> bool:
-        """Applies a preparatory action, after which the caller must decide again. Returns whether it succeeded."""
+        """Applies an action that only prepares the run, and returns whether it succeeded. The caller decides again."""
         session = self._session
         if decision.action is Action.BRING_BACK:
             return self._bring_back(facts.archived[decision.run].id)
@@ -95,14 +95,15 @@ class Actions:
         elif facts.loaded is not None:
             self._roll_back(decision.step, "aside")
         else:
-            # Switch to the script's profiles first. That leaves fewer versions, so the rollback is decided again.
+            # Switch to the script's profiles before rolling back. That discards some stored versions, so the caller
+            # must choose the step to roll back to again.
             self._take_schedules(is_new=False)
         return True
 
     def conclude(self, facts: Facts, decision: Decision, state: Incoming | None, start: Tensors) -> list[str]:
         """Applies the final decision and opens the run. `start` has the initial values in case a new run starts.
 
-        Returns the profiles that neither the loaded state nor a stored version of its step could supply.
+        Returns the profiles that are missing both from the loaded state and from the stored run at the state's step.
         """
         session, action, inexact = self._session, decision.action, []
         count, is_new = Count(decision.updates), action is Action.START_NEW or facts.current.is_created
@@ -125,7 +126,7 @@ class Actions:
         return inexact
 
     def reseed(self, profiles: Mapping[str, Tensors]) -> None:
-        """Replaces the values of an open run's profiles, and keeps their counts."""
+        """Overwrites the values of these profiles at the daemon, and keeps their update counts."""
         session = self._session
         self._pusher.drain(None)
         session.registered().flush_quietly()
@@ -136,12 +137,12 @@ class Actions:
         session.commit_values()
 
     def uncounted(self) -> int:
-        """Returns how many of the resumed run's updates its schedule does not count. This is not a collective."""
+        """Returns how many updates of the resumed run its schedule ignores, as after a reset. Not a collective."""
         trainer = self._session.trainer
         return trainer.last_step - trainer.updates if trainer is not None and trainer.resumed else 0
 
     def archived_run(self, facts: Facts) -> str | None:
-        """Returns the id of the run that was archived by the decision for `facts`. This is not a collective.
+        """Returns the id under which `facts.current` has just been archived. This is not a collective.
 
         Returns None if the daemon does not report it, or if there are several nodes, each with its own id.
         """
@@ -197,7 +198,7 @@ class Actions:
         return Count(decision.updates)
 
     def _restore(self, facts: Facts, decision: Decision, state: Incoming) -> list[str]:
-        """Loads the state into all profiles of the current run or of a new one. Returns the profiles it lacks."""
+        """Loads the state into the current run or a new one. Returns the profiles for which no saved values exist."""
         session, main, header = self._session, self._session.options.profile, state.header
         step = self._pusher.step_of(decision.updates) if header is None else header.step
         counters = {} if header is None else header.counters
@@ -223,7 +224,7 @@ class Actions:
         if is_same_run:
             seeds_all_profiles = facts.replaces or not missing
             if lineage is None and seeds_all_profiles:
-                lineage = ""  # Any lineage but None makes the daemon wait until every profile has been loaded.
+                lineage = ""  # Even "" makes the daemon wait until all profiles are loaded before it writes to disk.
             try:
                 session.register(session.source.named(), step, "must", "restore", None, lineage)
             except ArgumentError:  # The earliest daemons do not support rewind="restore".

@@ -2,10 +2,10 @@
 
 All such decisions are made here, by pure functions.
 
-An EMA state in the user's checkpoint always wins. It is restored into the run that it came from, so that run keeps its
-scores. Without a state, the model's weights decide. A matching checksum proves that they belong to a run. Weights that
-only resemble a run allow a guess, and the user is warned. In all other cases the job behaves as if the name were new. A
-constructor does not replace a run unless asked to, because most scripts load their checkpoint afterwards.
+An EMA state in the user's checkpoint always wins. It is restored into the run that it came from, which preserves that
+run's scores. Without a state, the model's weights decide. A matching checksum proves that they belong to a run. Weights
+that only resemble a run allow a guess, and the user is warned. In all other cases the job behaves as if the name were
+new. A constructor does not replace a run unless asked to, because most scripts load their checkpoint afterwards.
 """
 
 from __future__ import annotations
@@ -22,9 +22,10 @@ Resume = Literal["auto", "must", "adapt", "never", "anew"]
 Rewind = Literal["refuse", "continue", "back", "aside", "restore"]
 
 Occasion = Literal["construction", "peek", "use"]
-"""What triggers a decision. A "peek" is a read of the EMA that may only be the first half of a load.
+"""What triggers a decision. A "peek" is a read of the EMA that the script may make only in order to load into it.
 
-Examples are `ema.ema.load_state_dict()`, and the state_dict() that a distributed checkpoint is loaded into.
+Examples are accessing `ema.ema` to call its load_state_dict(), and the state_dict() that a distributed checkpoint is
+loaded into.
 """
 
 Mismatch = Literal["none", "profiles", "layout", "tensors"]
@@ -66,7 +67,7 @@ class Run:
     resembles: bool = False
     """Whether the run's EMA is similar to the loaded state or, without a state, to the model's weights."""
     id: str | None = field(default=None, compare=False)
-    """The id of an archived run at this rank's daemon. `model` is the read-only name under which that run is served."""
+    """For an archived run, its id at this rank's daemon. `model` below is the name under which it can be read."""
     model: str | None = field(default=None, compare=False)
 
 
@@ -112,22 +113,22 @@ class Facts:
     is_edited: bool = False
     """Whether the script has read the stored EMA and changed some of its tensors, as update_bn() does."""
     is_callback: bool = False
-    """Whether a trainer framework drives the EMA. It loads any checkpoint later, so a mismatch is not an error yet."""
+    """Whether Lightning or Transformers drives the EMA. They load checkpoints later, so a mismatch is no error yet."""
     is_sharded: bool = False
     has_own_function: bool = False
-    """Whether the daemon gets the results of a custom avg_fn. Older runs then have no checksums of the weights."""
+    """Whether the job pushes the results of a custom avg_fn. Older runs of that kind have no weight checksums."""
     are_weights_rounded: bool = False
     """Whether the weights seem to have been rounded to 16 bits by a checkpoint."""
     is_shard_lost: bool = False
     is_loaded_late: bool = False
-    """Whether the script has loaded weights after construction, along with an optimizer that has made steps.
+    """Whether the script has loaded weights and an already stepped optimizer after it constructed the EMA.
 
-    A new run starts from those weights.
+    If a new run starts, it starts from those weights.
     """
     may_load_weights: bool = False
     """Whether some weights are unchanged since construction, so the script may still load them after the EMA state."""
     is_rerun: bool = False
-    """Whether an earlier EMA in this process has trained under the name, and this one has seen no weights loaded."""
+    """Whether an earlier EMA in this process has trained under this name, and this one saw no weights being loaded."""
     is_archiving: bool = True
     """Whether the daemon has a state directory to archive runs in. Like `is_rerun`, this only affects messages."""
 
@@ -148,7 +149,7 @@ class Facts:
 class Action(Enum):
     """The action to take on the stored run.
 
-    Another decision follows ADAPT and BRING_BACK, which only prepare the run, and ROLL_BACK with a loaded state.
+    ADAPT, BRING_BACK, and ROLL_BACK with a loaded state only prepare the run. Another decision follows them.
     """
 
     WAIT = auto()  # Change nothing yet. Reads return the stored run.
@@ -167,8 +168,7 @@ class Reason(Enum):
 
     UNDECIDED = auto()
     ASKED = auto()
-    # The script reads a stored run without `resume=`, and the model does not have that run's newest weights.
-    UNPROVEN = auto()
+    UNPROVEN = auto()  # The script reads a stored run without `resume=`, and the model lacks its newest weights.
     NO_RUN = auto()
     NO_EMA_OF_STEPS = auto()
     MISMATCH = auto()
@@ -177,7 +177,7 @@ class Reason(Enum):
     EARLIER_WEIGHTS = auto()
     INITIAL_WEIGHTS = auto()
     OTHER_WEIGHTS = auto()
-    SIMILAR_WEIGHTS = auto()  # The weights may be from a step that was not copied, but the optimizer shows no progress.
+    SIMILAR_WEIGHTS = auto()  # The weights may be from a step that every= skipped, but the optimizer has no steps.
     FRESH_OPTIMIZER = auto()
     UNTRACKED = auto()
     RUN_IS_AHEAD = auto()
@@ -228,9 +228,9 @@ def decide(facts: Facts) -> Decision:
 
 
 def is_private(facts: Facts, decision: Decision) -> bool:
-    """Whether a decision based on the weights is applied only at the job's next update.
+    """Whether the decision must not change the stored run before the job's next update.
 
-    Until then it only affects this job's reads. A decision that the script has asked for is applied at once.
+    Until then it only affects what this job reads. A decision that the script has asked for is applied at once.
     """
     # With these two mismatches the run's step is unknown, so 0 does not mean that the run is empty.
     if facts.current.step == 0 and facts.mismatch not in ("layout", "tensors"):
@@ -249,14 +249,14 @@ def is_import(facts: Facts, decision: Decision) -> bool:
 
 
 def is_identified(facts: Facts) -> bool:
-    """Whether the weights or the loaded state identify a stored run, so that no other weights need comparing."""
+    """Whether the weights or the loaded state already show which stored run the job belongs to."""
     if facts.loaded is None:
         return has_weights_after(facts.runs, 0)
     return any(_evidence(run, facts, facts.loaded) >= _Evidence.WEIGHTS for run in facts.runs)
 
 
 def starts_from_constructor(facts: Facts, decision: Decision) -> bool:
-    """Whether the EMA starts from the weights that its constructor has seen."""
+    """Whether the EMA starts from the weights that the model had when the EMA was constructed."""
     is_new = decision.action is Action.START_NEW or facts.current.is_created
     return is_new and facts.loaded is None and not (facts.is_edited or facts.is_loaded_late)
 
@@ -295,7 +295,7 @@ def _at_construction(facts: Facts) -> Decision:
 
 
 def _for_peek(facts: Facts, decision: Decision) -> Decision:
-    """Returns `decision` if checksums prove it or the script has asked for a rewind, and otherwise a wait."""
+    """Returns `decision` if checksums prove it or the script passed `rewind`. Otherwise, postpones it."""
     is_exact_rollback = decision.action is Action.ROLL_BACK and not decision.is_guess
     is_rewind = decision.reason is Reason.ASKED and facts.rewind != "refuse"
     is_certain = is_exact_rollback or is_rewind or decision.action is Action.BRING_BACK or _is_proven(facts, decision)
@@ -383,10 +383,10 @@ def _by_weights(facts: Facts, count: int) -> Decision:
 
 
 def _guess(facts: Facts, count: int) -> Decision:
-    """Decides for weights that match no checksum of the run, because they were cast or their step was not copied."""
+    """Decides for weights that match no checksum of the run. They may have been cast, or every= skipped their step."""
     run, steps = facts.current, count or facts.optimizer_steps
     if steps is not None and steps < run.step:
-        # If every= explains why the step was not copied, use the nearest version, as for weights that match exactly.
+        # If every= may have skipped this step, roll back to the nearest stored version, as for an exact match.
         may_skip_steps = facts.every > 1 or facts.is_every_auto
         is_uncopied_step = may_skip_steps and run.has_gaps and run.resembles
         if is_uncopied_step:
@@ -424,7 +424,7 @@ class _Evidence(int, Enum):
 
 
 _UNRELATED = _Evidence.BEHIND, -1
-"""An archived run is restored only if its _kinship() is greater than this."""
+"""The _kinship() of an unrelated run. An archived run must score higher to be restored."""
 
 
 def _kinship(run: Run, facts: Facts, loaded: Loaded) -> tuple[_Evidence, int]:
@@ -490,7 +490,7 @@ def _evidence(run: Run, facts: Facts, loaded: Loaded) -> _Evidence:
         may_match_later = facts.may_load_weights and run.resembles and facts.mismatch == "none"
         if may_match_later:
             return _Evidence.POSSIBLE
-    # A state without an update count at the start of training is just initial values, as after timm's set().
+    # If training is just starting, a state without an update count holds only initial values, as from timm's set().
     is_start = loaded.updates is None and (facts.optimizer == "fresh" or run.match is Match.INITIAL)
     is_ruled_out = loaded.has_ids or run.step == 0 or is_start or not run.resembles
     if is_ruled_out:

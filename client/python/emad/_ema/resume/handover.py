@@ -53,7 +53,7 @@ class Handover:
             return
         self._on_displacement()
         self._resumer.displace(kept[1])
-        # If this EMA trains in another thread, give it a new name now. That thread may read it before its next update.
+        # If another thread trains this EMA, rename it now and not at its next update, as that thread may read it first.
         others = {thread.ident for thread in threading.enumerate()} - {threading.get_ident()}
         renames_now = kept[1] is not None and self._turns.training_thread in others and self._session.topology.is_alone
         if renames_now:

@@ -41,7 +41,7 @@ class Held(NamedTuple):
     addresses: Mapping[str, Sequence[str]]
     """For each profile, the address at which other processes can map its shared memory."""
     dtypes: Mapping[str, Dtypes]
-    """The daemon's dtypes for each profile. They are computed at load time, as the model may be freed before a read."""
+    """The dtypes that the daemon would use, by profile. Computed on load, as the model may be freed before a read."""
     is_complete: bool = True
     """False if the state is rounded or lacks profiles, so that the daemon may have a better copy."""
 
@@ -76,13 +76,12 @@ class Held(NamedTuple):
         return State(values, session.record.count.updates, self.state.calls, header, others)
 
     def at(self, updates: int, step: int) -> Held:
-        """Returns a copy that has the same values and another update count."""
         return self._replace(state=replace(self.state, updates=updates, calls=None, header=None), step=step)
 
     def completed(self, session: Session, run: Run) -> Held:
-        """Adds the missing profiles from the run's version of this step. All ranks must call it.
+        """Adds the profiles that the state lacks, from the stored run at the same step. All ranks must call it.
 
-        If that version equals the state up to rounding, its full-precision values replace the state's.
+        If the stored values equal the state's up to rounding, they replace them, because they have full precision.
         """
         state, main = self.state, session.options.profile
         wanted = [name for name in session.profiles(rules=()) if state.header is None or name not in state.profiles]
@@ -152,9 +151,9 @@ def of_version(session: Session, run: Run, step: int) -> Held | None:
 
 
 def attach(session: Session, address: Mapping[str, Any]) -> Held | None:
-    """Maps rank 0's copy into a DDP replica.
+    """Maps rank 0's shared-memory copy of the EMA into this DDP replica.
 
-    Returns None if it is unreachable, and raises LookupError if it was freed.
+    Returns None if that memory is unreachable, and raises LookupError if rank 0 has freed it.
     """
     try:
         views = {profile: shared_copy.attach(one) for profile, one in address["views"].items()}

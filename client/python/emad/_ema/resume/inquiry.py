@@ -44,14 +44,14 @@ class Inquiry:
         self._session, self._pusher, self._actions, options = session, pusher, actions, session.options
         facts.update(resume=options.resume, rewind=options.rewind, updates=options.updates)
         self.opening = Facts("construction", Run(0), is_sharded=session.topology.plan is not None, **facts)
-        """The facts at construction: the options, and the step of the stored run."""
+        """The facts that were known when the EMA was constructed: the options, and the step of the stored run."""
         self.first = Decision(Action.WAIT, Reason.UNDECIDED)
         """The decision that was made at construction."""
-        # Whether every rank can detect a checkpoint load. A frozen pipeline stage has no optimizer state to show one.
+        # Whether every rank can detect a checkpoint load. A frozen pipeline stage cannot, as it has no optimizer state.
         self._all_see_loads = False
 
     def decide_at_construction(self, script: Script) -> bool:
-        """Makes the constructor's decision, `self.first`. Returns whether the run is new and others are archived."""
+        """Sets `self.first`. Returns whether the job has just created a run under a name that has archived runs."""
         session, topology, trainer = self._session, self._session.topology, self._session.trainer
         is_created = trainer is not None and not (trainer.resumed and trainer.version)
         may_restore = is_created and not session.is_unnamed and session.options.resume is None
@@ -62,8 +62,8 @@ class Inquiry:
         self._actions.is_created, self._all_see_loads = all(are_created), all(see_loads)
         facts = self._facts("construction", script, exchange(session, Observation(*script.optimizer())))
         step = None if trainer is None or all(are_created) else trainer.last_step
-        # Compare the model's weights with the stored run's checksums now, because that is a collective. The result sets
-        # the update count, which a single rank may read later.
+        # The update count depends on whether the weights match the stored run. A single rank may read that count later,
+        # but the comparison is a collective, so make it now.
         is_compared = step is not None and not (self.opening.is_asked or topology.is_alone)
         if is_compared or session.record.mismatch == "profiles":
             facts = runs.survey(session, facts, None, session.source.named())
@@ -97,7 +97,7 @@ class Inquiry:
     def is_loaded_late(self, script: Script) -> bool:
         """Whether the script has loaded a checkpoint since construction. Called for reads in Phase.FRESH.
 
-        This is a collective only if the ranks always read together and have seen a load.
+        This is a collective only if reads are collectives anyway, and the ranks have detected a load.
         """
         topology, mine = self._session.topology, script.observe()
         reads_together = topology.plan is not None and (topology.has_other_nodes or topology.plan.has_ranges)
@@ -142,9 +142,10 @@ class Inquiry:
         return has_16_bits(boxes_in(state.profiles[options.profile]), boxes_in(session.source.named()))
 
     def expected(self, script: Script) -> Decision:
-        """Returns the decision that a rank assumes when it alone reads the update count, saves or scores.
+        """Predicts the decision without a collective, for a rank that alone reads the update count, saves or scores.
 
-        This is the constructor's decision, unless weights were loaded since. Those are assumed to match no stored step.
+        This is the decision made at construction, unless the script has loaded weights since. Those are assumed to
+        match no stored step.
         """
         mine, opening = script.observe(), self.opening
         is_fresh = mine.optimizer == "fresh"
@@ -189,7 +190,7 @@ class Inquiry:
         )
 
     def _is_step_unseen(self, job: Observation) -> bool:
-        """Whether the script updates the EMA without a visible optimizer step, so it changes the weights by itself."""
+        """Whether the script updates the EMA although no optimizer step was seen, as with a hand-written optimizer."""
         return job.is_updated and not (job.has_stepped or self._session.has_optimizer)
 
     def _loaded(self, state: Incoming) -> Loaded:

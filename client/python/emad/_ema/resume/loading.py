@@ -62,7 +62,7 @@ def incoming_of(session: Session, state: State, is_loaded: bool, is_callback: bo
 
 
 def is_refused(session: Session, problems: Sequence[str]) -> bool:
-    """Returns whether this rank has `problems` with a loaded state. Raises if only another rank has some.
+    """Returns whether this rank found `problems` in a loaded state. Raises if only other ranks found any.
 
     This is a collective: all ranks must call it.
     """
@@ -73,7 +73,7 @@ def is_refused(session: Session, problems: Sequence[str]) -> bool:
 
 
 def _flaw_in(session: Session, profiles: Mapping[str, Tensors]) -> str:
-    """Returns why the daemon would refuse these values, or "". The daemon itself sees them only at the next update."""
+    """Returns why the daemon would refuse these values, or "". Its own check would come only at the next update."""
     weights, infinite, kept = session.source.named(), session.source.infinite, kept_dtypes(session)
     guards = (guards_text(session.guards()) or b"").replace(b" ", b"")
     is_guarded = b"nonfinite=apply" not in guards and b"nonfinite=skip-tensor" not in guards
@@ -130,7 +130,7 @@ def _check_placement(session: Session, state: State) -> None:
 
 
 def _together(session: Session, work: Callable[[], T]) -> T:
-    """Runs one stage of a load on all ranks. If a Megatron model refuses the state, advice is added to the error."""
+    """Runs `work` on all ranks. If a Megatron model rejects the state, adds advice about parallelism to the error."""
 
     def advised() -> T:
         try:
@@ -146,7 +146,7 @@ def _together(session: Session, work: Callable[[], T]) -> T:
 
 
 def _warn_lacking(name: str, lacking: Sequence[str], is_callback: bool) -> None:
-    """Raises StateError for missing tensors, or only warns in a callback, whose framework has accepted the state."""
+    """Raises StateError for missing tensors. A callback only warns, as its framework has accepted the checkpoint."""
     others = f", nor {len(lacking) - 1} other tensors" if len(lacking) > 1 else ""
     text = f"the state has no values for '{lacking[0]}' of the model{others}"
     if not is_callback:

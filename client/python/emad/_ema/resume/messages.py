@@ -62,8 +62,8 @@ def rollback_command(name: str, run: str | None) -> str:
 def report(name: str, facts: Facts, decision: Decision, cause: str, archived_run: Callable[[], str | None]) -> bool:
     """Reports a decision that has been applied, and returns whether it issued a warning.
 
-    `cause` is "edited" or "scored" if that opened the run instead of an update. `archived_run` returns the id of the
-    run that the decision has archived.
+    `cause` is "edited" or "scored" if an edit or a score triggered the decision, and "" otherwise. `archived_run`
+    returns the id of the run that the decision has archived.
     """
     before, reason, updates = facts.current.step, decision.reason, decision.updates
     kept = (
@@ -135,7 +135,7 @@ def report(name: str, facts: Facts, decision: Decision, cause: str, archived_run
     is_narrow = facts.loaded is not None and facts.loaded.is_narrow
     uses_loaded_values = updates and decision.action in (Action.RESTORE, Action.START_NEW)
     if is_narrow and uses_loaded_values:
-        # This is only logged. Third-party classes keep a 16-bit model's EMA in 16 bits, so their states lose nothing.
+        # Do not warn for this alone. Third-party classes keep a 16-bit model's EMA in 16 bits, so nothing was lost.
         text += f"{'. ' if text else ''}The loaded values have 16 bits, so a float32 EMA that was saved in them is rounded. {EXACT}"
     if _is_rerun(facts, decision):
         is_exact, text = False, _RERUN.format(updates)
@@ -152,7 +152,7 @@ def report(name: str, facts: Facts, decision: Decision, cause: str, archived_run
 
 
 def _is_rerun(facts: Facts, decision: Decision) -> bool:
-    """Whether this process has created a second EMA under the name, which continues the first one's run unasked."""
+    """Whether a second EMA in this process continues the first one's run, without the user asking for that."""
     is_supplied = facts.loaded is not None or facts.assigned is not None or facts.is_asked
     is_continued = decision.action in (Action.CONTINUE, Action.ROLL_BACK) and decision.updates > 0
     return facts.is_rerun and is_continued and not (is_supplied or decision.is_guess)

@@ -53,7 +53,7 @@ class Holder(Protocol):
         """Whether a later EMA has taken the name."""
 
     def epoch(self) -> int | None:
-        """Returns the epoch that identifies the EMA's registration, or None if it has no registration."""
+        """Returns the number with which the daemon identifies this EMA's registration, or None if it has none."""
 
     def keep(self) -> Any:
         """Called before another EMA registers under the name. Returns the state to pass to displace() or reclaim()."""
@@ -214,7 +214,7 @@ def taken_error(name: str) -> Error:
 
 
 def free_name(client: Client, name: str, taker: object = None) -> str:
-    """Returns `name` with an unused number appended. The result stays reserved in this process while `taker` lives."""
+    """Returns `name` with an unused number appended. This process reserves the result as long as `taker` is alive."""
     taken = {row["model"] for row in client.list()["models"]}
     with _lock:
         free = next(
@@ -235,7 +235,7 @@ def _ask(client: Client, name: str, users: list[dict[str, Any]]) -> None:
 
 
 def _users(client: Client, name: str, rank: int, world: int) -> list[dict[str, Any]]:
-    """Returns the daemon's rows for other processes' registrations that this rank's registration would replace."""
+    """Returns the other processes that this rank would evict by registering, as rows of Client.show()["ranks"]."""
     # Check the list first, because show() would make the daemon load a finished run from disk.
     if not client.status()["models"] or not any(
         row["model"] == name and row["ranks_attached"] for row in client.list()["models"]

@@ -1,4 +1,4 @@
-"""Resuming under DistributedDataParallel. The first process at each daemon decides, and sends Notes to the others."""
+"""Resuming under DDP. At each daemon, the first process decides and sends its status to the others as a Note."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from .resumer import Resumer
 def _is_no_load(record: Record, pusher: Pusher, updates: int) -> bool:
     """Whether setting the update count to `updates` is part of normal training, and not of loading a checkpoint.
 
-    That is so if the count skips ahead, or is assigned during an update.
+    It is if the count skips ahead, or is assigned during an update.
     """
     is_other = updates != record.count.updates or record.mismatch == "profiles"
     return record.phase is Phase.OPEN and (updates > record.count.updates or (pusher.is_in_step and is_other))
@@ -35,7 +35,7 @@ class Leader(Resumer):
         super().__init__(session, pusher, reader, **facts)
         self._replicas = replicas
         self._loads = 0
-        self._highest = 0  # The highest update count that was announced since the run was last open.
+        self._highest = 0  # The highest update count sent to the replicas since the phase was last OPEN.
 
     def open(self) -> None:
         super().open()
@@ -91,8 +91,8 @@ class Leader(Resumer):
 class Follower(Resumer):
     """The Resumer of a DDP replica that only reads the EMA. It changes nothing at the daemon.
 
-    Rank 0 may load and update on its own, so its notes are checked before each read. The phase changes only through
-    this process's own calls.
+    Rank 0 may load or update without the other ranks, so each read first checks for a new status (a Note) from it. The
+    phase changes only through this process's own calls.
     """
 
     def __init__(self, session: Session, pusher: Pusher, reader: Reader, replicas: Copies, note: Note) -> None:
@@ -109,7 +109,7 @@ class Follower(Resumer):
         self._watch_script()
 
     def peek(self, occasion: Occasion = "peek") -> bool:
-        if self._record.phase is Phase.DISPLACED:  # Leave rank 0's next note unread, because _open_run() waits for it.
+        if self._record.phase is Phase.DISPLACED:  # _open_run() needs rank 0's next Note, so do not consume it.
             return False
         for note in self._replicas.take_unread(self._session.client)[-1:]:
             self._follow(note)
@@ -180,7 +180,7 @@ class Follower(Resumer):
         self._open_run()
 
     def _hold_displaced(self) -> None:
-        """Waits for rank 0 to share the EMA's values after a later EMA took the name. It does so at its next read."""
+        """After a newer EMA has taken the name, waits for this EMA's values. Rank 0 shares them at its next read."""
         if self._note.phase != Phase.DISPLACED.name:
             self._follow(self._replicas.next_note(self._session.client))
         if self._note.phase == Phase.OPEN.name:  # Rank 0 has continued under a new name.
@@ -203,7 +203,7 @@ class Follower(Resumer):
         note = self._await(lambda note: note.phase in done)
         if note.phase == Phase.OPEN.name:
             self._follow(note)
-            # After an outage, rank 0 may have reconnected first, so count the updates since its note.
+            # After an outage, rank 0 may have reconnected earlier than this rank. Add the updates made since then.
             if (missed := self._pusher.calls - note.calls) > 0:
                 self._session.commit(count=Count(note.updates + missed))
         copy = self.held if is_provisional else None
@@ -212,7 +212,7 @@ class Follower(Resumer):
         self._session.commit_values(phase=Phase.OPEN, mismatch="none")
 
     def _await(self, is_wanted: Callable[[Note], bool]) -> Note:
-        """Waits for a note that satisfies `is_wanted`, sent after rank 0 has loaded as many states as this process."""
+        """Waits for a Note from rank 0 that satisfies `is_wanted`, and reflects as many loads as this rank has made."""
         note, is_update = self._note, self._pusher.is_in_step or self._script.is_updated
         while note.loads < self._loads or not is_wanted(note):
             has_update_failed = is_update and note.has_failed and note.calls >= self._pusher.calls

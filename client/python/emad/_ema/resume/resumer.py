@@ -1,4 +1,6 @@
-"""Manages an EMA from its construction, or from a load, until the update that opens its run. See record.Phase.
+"""Manages an EMA between its construction, or a load, and the next update.
+
+That update "opens" the run: the resume decision is applied, and the daemon starts averaging. See record.Phase.
 
 A read never changes a stored run. It returns what the decision would lead to: a loaded state, a copy of the stored
 version that matches the weights, the initial values of a new run, or else the stored run as it is.
@@ -41,7 +43,7 @@ from .undo import Undo
 
 
 class Peeked(NamedTuple):
-    """The cached choice of which values a read of the EMA gets before the run is open.
+    """Caches which values a read of the EMA returns while the resume decision is pending.
 
     It is valid until the script changes the weights or the optimizer.
     """
@@ -67,7 +69,7 @@ class Resumer:
         self._peeked: Peeked | None = None
         self.held: held.Held | None = None
         """A copy of the EMA in this job's memory. If it is set, reads return it instead of the daemon's values."""
-        # The warning about reading the EMA before its first update. It is deferred, as the read may be part of a load.
+        # Warns about a read before the first update. It is deferred, as the script may have read only to load a state.
         self.read_warning = Deferred()
         self.undo = Undo(session)
 
@@ -78,7 +80,7 @@ class Resumer:
     # ---- the constructor, steps and updates ----
 
     def open(self) -> None:
-        """Registers for the stored run, or creates one. This is a collective: all ranks must call it."""
+        """Attaches to the stored run, or creates one. This is a collective: all ranks must call it."""
         session, options, actions = self._session, self._session.options, self._actions
         actions.join(options.resume if options.resume in ("must", "adapt") else "auto")
         with self.undo.holding():
@@ -103,7 +105,7 @@ class Resumer:
         """Called before an optimizer changes the weights, while the run is not open."""
         if self._record.phase is not Phase.DISPLACED or self._script.state is None:
             if self.read_warning and not self._script.has_stepped:
-                # An early read has filled the averaged module before the job chose its run, so it must be refilled.
+                # The averaged module was filled before the resume decision and may be wrong, so mark it as stale.
                 self._session.commit_values()
             is_fresh = self._record.phase is Phase.FRESH
             self._script.before_step(optimizers, lambda: is_fresh or self.start_if_new() is not None)
@@ -125,7 +127,7 @@ class Resumer:
             if self._record.phase is not Phase.OPEN or self.held is not None:
                 self._open_run()
             elif self._session.trainer is None or self._record.mismatch != "none":  # A registration was interrupted.
-                # Reconnect first. After an outage, the name may have another run until the trainer has reconnected.
+                # Flush first, to reconnect. After an outage, the name may have another run until that is done.
                 self._reader.flush()
                 self._session.adapt()
             return True
@@ -145,12 +147,12 @@ class Resumer:
         """Opens the run without waiting for an update. `cause` is "edited" or "scored", and is used in a warning."""
         self.keep_changes()
         if self._record.phase is not Phase.OPEN:
-            # A callback counts as training, because frameworks validate right after a resume.
+            # Do not warn in a Lightning or Transformers callback. Those frameworks validate right after a resume.
             is_training = self._script.is_updated or self._inquiry.opening.is_callback
             self._open_run("" if is_training else cause)
 
     def before_score(self) -> None:
-        """Opens the run, unless a script without an optimizer only scores the stored one."""
+        """Makes the resume decision before a score, unless a script without an optimizer just scores the stored run."""
         is_chosen = self.peek() or (self._peeked is not None and self._peeked.version is not None)
         phase = self._record.phase
         is_training = phase is Phase.PENDING and self._session.has_optimizer
@@ -268,7 +270,7 @@ class Resumer:
     def warn_if_stored_run(self, step: int) -> None:
         """Warns if a saved file or a score at `step` may belong to a stored run that is not this job's.
 
-        This can happen because a single rank may save or score before the ranks have chosen their run.
+        This can happen because a single rank may save or score before the ranks have made the resume decision.
         """
         is_chosen = self._inquiry.opening.is_asked and self._inquiry.first.updates
         needs_no_warning = (
@@ -285,7 +287,7 @@ class Resumer:
             warn(f"'{self._session.name}': {messages.READ}", ResumeWarning)
 
     def give_back(self) -> None:
-        """Releases the run's name when a job reads a loaded state before any update, as it may only be evaluating."""
+        """Frees the run's name for other jobs. A job that reads a loaded state before any update may just evaluate."""
         session = self._session
         is_waiting = self._record.phase in (Phase.PENDING, Phase.LOADED) and not session.has_updated.is_set()
         may_release = is_waiting and self._has_run() and not (session.is_unnamed or self._reader.is_interrupting())
@@ -295,7 +297,7 @@ class Resumer:
     # ---- loads and edits ----
 
     def load(self, state: Incoming) -> None:
-        """Accepts a loaded state. One without an update count is held back, as the script may still set the count."""
+        """Accepts a loaded state. If it has no update count, it is not applied yet, as the script may still set one."""
         script, phase = self._script, self._record.phase
         self.read_warning.cancel()
         may_reuse_memory = self._session.topology.is_alone and not (script.has_stepped or state.is_copy)
@@ -373,7 +375,7 @@ class Resumer:
         self._hold_closed(state)
 
     def adapt(self) -> None:
-        """Gives an open run the script's schedule from the next update on."""
+        """Sends a changed schedule to the daemon if the run is open. It applies from the next update on."""
         if self._record.phase is Phase.OPEN and self._record.mismatch == "profiles":
             self._reader.flush()
             self._session.topology.finish(self._session.reschedule)
@@ -419,7 +421,7 @@ class Resumer:
             self._script.state = None
 
     def reclaim(self, state: Incoming | None) -> None:
-        """Registers again after another EMA's constructor has failed. Restores `state` if that has changed the run."""
+        """Registers again after another EMA's constructor has failed. If it changed the run, restores `state`."""
         if not self._actions.reclaim() and state is not None:
             self._resolve_with(state)
         self._pusher.prepare()
@@ -455,8 +457,7 @@ class Resumer:
             state = self._script.state
             self._script.state = state and replace(state, is_own=False)  # The name may refer to another run by now.
             self._actions.is_created = False
-            # Set this before joining. Otherwise, after Ctrl-C, the job would mistake its own registration for another
-            # job's.
+            # Set this first. Otherwise, after Ctrl-C, the job would mistake its own registration for another job's.
             self._session.has_name = True
             try:
                 self._actions.join("adapt" if self._session.options.resume == "adapt" else "auto")
@@ -467,7 +468,7 @@ class Resumer:
         return names.taking_again(self._session, waits, self._leave_name, join)
 
     def _take_name_again(self) -> None:
-        """Takes the run's name back if a read has released it, since that read has turned out to be part of a load."""
+        """Takes the run's name back. A read may have released it on the assumption that the job only evaluates."""
         if self._peeked is not None and self._peeked.version is not None:
             with contextlib.suppress(Error), self._named(waits=False):
                 self._forget_read()
@@ -496,7 +497,7 @@ class Resumer:
         has_version = self._peeked is not None and self._peeked.version is not None
         keeps_decision = occasion == "use" and has_version
         if self._peeked is not None and keeps_decision:
-            # Keep this decision until the first update, because a swap writes the weights and would invalidate it.
+            # Pin this decision until the first update. A swap writes the weights, which would look like a new load.
             self._peeked = self._peeked._replace(marks=None)
         return self._peeked is not None and self._peeked.starts_new
 
@@ -522,7 +523,8 @@ class Resumer:
         self._actions.rejoin_if_lost()
         facts = self._inquiry.facts(occasion, self._script, self._inquiry.observe_job(self._script), state)[0]
         decision = self._inquiry.decide(facts)
-        # The run cannot be compared until it has the model's layout. For an unsharded model, open() has adapted it.
+        # The run cannot be compared until it has the model's dtypes and sharding. For an unsharded model, open() has
+        # already converted it.
         if decision.action is Action.ADAPT and self._session.has_name:
             with self.undo.holding():
                 self.undo.begin(is_provisional=True)
@@ -565,7 +567,7 @@ class Resumer:
         return self._reader.incoming().profiles
 
     def _take(self, state: Incoming) -> None:
-        """Keeps a loaded state in memory. Applies it at once if it is an import, or if no stored run is at risk."""
+        """Keeps a loaded state in memory, or applies it at once if no stored run is at risk or is_import() holds."""
         session, header = self._session, state.header
         takes_assigned_count = state.updates is None and self._record.is_undecided and self._script.assigned is not None
         if takes_assigned_count:
@@ -573,7 +575,7 @@ class Resumer:
         if header is not None:
             self._pusher.every.load(header.every)
             self._pusher.limit_every()
-        # Only a job's first load can be an import. An evaluation loop over checkpoints may load states of any run.
+        # Only a job's first load may replace the run at once. An evaluation loop may load checkpoints of any run.
         is_first = self._record.phase is Phase.PENDING and not (self._use.is_loaded or self.undo.is_due)
         may_import = is_first and session.has_name and header is not None and header.name not in ("", session.name)
         is_final = not self._has_run()
@@ -598,7 +600,8 @@ class Resumer:
         script.state, script.earlier, script.start, script.start_view = copy.state, earlier, None, None
         self._script, self._peeked, self._use.is_loaded = script, None, True
         session.commit(count=count, phase=Phase.LOADED)
-        # Fetching missing or more precise values is a collective, so do it now. A later read may be on one rank only.
+        # Fetch missing profiles or full-precision values from the daemon now. That is a collective, and a later read
+        # may happen on one rank only.
         completes_now = is_lacking or (is_narrow and not session.topology.is_alone)
         if completes_now:
             self._complete(copy)
@@ -619,7 +622,7 @@ class Resumer:
         self.held = copy
         self._session.commit_values()
         if copy is None or not copy.is_within_reach(self._session, self._record.phase is Phase.LOADED):
-            # Not all processes can read the copy, so the daemon has to serve these values.
+            # Some processes cannot map the in-memory copy, so the daemon has to serve these values.
             self._open_run(is_provisional=True)
         else:
             self.announce()
@@ -670,7 +673,7 @@ class Resumer:
             raise
 
     def _resolve(self, cause: str = "", is_provisional: bool = False) -> None:
-        """Makes a decision and applies it, repeating this after actions that only prepare the next decision."""
+        """Makes the resume decision and applies it. It decides again after each action that only prepares the run."""
         session, script, state = self._session, self._script, self._script.state
         # On a retry after Ctrl-C, the first attempt may already have opened the run.
         if self._record.phase is Phase.OPEN and state is None:
@@ -739,7 +742,7 @@ class Resumer:
                 self._session.name, facts, decision, cause, lambda: self._actions.archived_run(facts)
             )
             was_right = decision.reason is Reason.NEWEST_WEIGHTS and decision.updates == stored_step
-            # A job that trains a new EMA is no evaluation, so it was right that its early reads got the raw weights.
+            # The job went on to train a new EMA, so its early reads were right to return the model's raw weights.
             is_new_training = decision.may_be_of_run and self._session.has_updated.is_set()
             is_redundant = was_right or is_new_training or (has_warned and messages.of_read(facts, decision))
             if is_redundant:

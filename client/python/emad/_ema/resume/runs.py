@@ -20,7 +20,8 @@ from ..state import Header, Incoming
 from ..trainer import Recognition, shared_step
 from .decision import Facts, Match, Run
 
-# If the nodes' matches differ, the one listed last here wins, because a frozen shard matches every step.
+# If the nodes report different matches, the one listed last here wins. A frozen shard matches every step, so a strong
+# match on one node proves little.
 _WEAKEST_LAST = (Match.UNTRACKED, Match.NEWEST, Match.EARLIER, Match.INITIAL, Match.NONE)
 _ASKING = "ask the daemon about the run"
 
@@ -67,12 +68,12 @@ def survey(
     likeness: resemblance.Likeness = "other"
     current = _run_of({**history, **(history.get("run") or {})}, step, header)
     if values is not None and is_readable:
-        # Compare the state's tensors with the run's if the run ids are inconclusive. That happens if the run was
-        # restored from a state whose branch the daemon had lost.
+        # If the run ids are inconclusive, compare the state's tensors with the run's. The ids are inconclusive if the
+        # run was itself restored from a state whose branch the daemon no longer had.
         is_unplaced = current.lineage == "related" and current.shared is None
         is_due = step and (header is None or (is_unplaced and step == header.step))
         likeness = topology.together(lambda: _compare(session, values) if is_due else "other", "read its EMA")
-    # Versions count from 1 at step 0, so a run without gaps has the version number step + 1.
+    # Step 0 is version 1, and each push adds one. So if every step was pushed, the newest version is step + 1.
     has_gaps = newest is not None and newest["version"] <= step
     current = replace(current, match=found.match, match_step=found.step, versions=steps, values=likeness)
     # Older daemons do not list archived runs, and have at most one.
@@ -186,8 +187,8 @@ def parameters_of(session: Session) -> dict[str, list[torch.Tensor]]:
 
 def _recognize(session: Session, checksum: int) -> Recognition:
     trainer, topology = session.registered(), session.topology
-    # A rank whose weights have not changed, like a frozen pipeline stage, would get the previous answer at once, and
-    # the others would time out waiting for it. So all ranks first send their checksums without waiting.
+    # All ranks first send their checksums without waiting for the result. Otherwise a rank with unchanged weights, like
+    # a frozen pipeline stage, would get the daemon's previous answer at once, and the others would time out.
     if topology.world > 1:
         with contextlib.suppress(Error):
             trainer.recognize(checksum, 0)
@@ -241,7 +242,7 @@ def _snapshot(session: Session, model: str, profile: str, step: int) -> Seed:
     if session.client.is_remote or not shown["snapshot_dir"]:
         raise LookupError(profile)
     tensors, metadata = map_safetensors(Path(shown["snapshot_dir"], profile, f"{step:020d}.safetensors"))
-    # The file is from another branch, which was abandoned after a crash.
+    # Reject a file from another branch of the run, such as one that was abandoned after a crash.
     if shared_step(shown["lineage"], metadata["emad.branch"], step) != step:
         raise LookupError(profile)
     return _seed_in(session, tensors, metadata)
@@ -254,7 +255,7 @@ def _seed_in(session: Session, tensors: Tensors, metadata: Mapping[str, str]) ->
 
 
 def _with_shared_past(shards: Sequence[Run]) -> tuple[Run, ...]:
-    """Gives shards with unknown run ids the other shards' lineage, because a node gets new ids when it reshards."""
+    """Lets shards with unknown run ids inherit the other shards' lineage. Resharding gives a node new run ids."""
     known = [run for run in shards if run.lineage != "other"]
     past = _weakest(known or shards)
     return tuple(run if run in known else replace(run, lineage=past.lineage, shared=past.shared) for run in shards)

@@ -1,9 +1,9 @@
 """Observes what the script does on this rank before the run is opened. Only exchange() is a collective.
 
-The resume decision needs the weights and the optimizer state from the start of training, but it is made after steps
-have changed both. Not every step starts training: torch.distributed.checkpoint makes one with a learning rate of zero
-before it loads, and scripts make trial steps. So a step with a zero learning rate is ignored, and so are steps before a
-load.
+The resume decision needs the weights and optimizer state from the start of training. It is made at the first update,
+after optimizer.step() has changed both, so they are recorded before the first step. Two kinds of step do not count: one
+with a learning rate of zero, which torch.distributed.checkpoint makes before it loads, and trial steps that are
+followed by a checkpoint load.
 """
 
 from __future__ import annotations
@@ -42,14 +42,13 @@ class Observation(NamedTuple):
     may_load_weights: bool = False
     """Whether some weights are unchanged since construction. A distributed checkpoint may fill only some at first."""
     is_loaded_late: bool = False
-    """Whether the script has written the weights while its optimizer already had steps, as after loading a checkpoint.
-    """
+    """Whether the weights were overwritten and the optimizer has earlier steps, as after loading a checkpoint."""
     is_rewritten: bool = False
     """Whether the script has written into parameters after a step. It may have loaded them, or only clipped them."""
     is_updated: bool = False
     is_assigned: bool = False
     lacks_earlier: bool = True
-    """Whether Script.earlier is None."""
+    """Whether no fingerprint of the weights was taken at an earlier load or read (Script.earlier is None)."""
 
 
 def exchange(session: Session, mine: Observation) -> Observation:
@@ -74,27 +73,27 @@ class Script:
         self.start: Tensors | None = None
         """A copy of the weights at construction, for a new run to start from. None if no copy is needed."""
         self.start_view: Tensors | None = None
-        """The tensors of `start` in the format of a read. On a single node it includes the other ranks' shards."""
+        """`start`, keyed like a view from the daemon. On a single node it includes the other ranks' shards."""
         self.earlier: Fingerprint | None = None
-        """The fingerprint of the weights at the time when a state was loaded or a read chose a run."""
+        """The fingerprint of the model's weights when an EMA state was loaded, or when a read selected a stored run."""
         self.first: Fingerprint | None = None
-        """The fingerprint of the weights before the first step. It replaces a full copy if a state was loaded."""
+        """The fingerprint of the weights before the first step. If a state was loaded, it replaces a full copy."""
         self.has_stepped = self._is_optimizer_loaded = False
         self._weights: Tensors | None = None  # A copy of the weights from before the first step.
-        self._view: Tensors = {}  # The tensors of `_weights` in the format of a read.
+        self._view: Tensors = {}  # `_weights`, keyed like a view from the daemon.
         self._steps = 0
         # A copy of the weights after the script first overwrote them between two steps.
         self._rewritten: Tensors | None = None
         self._optimizer: optim.OptimizerFacts | None = None  # The optimizer's progress before the first step.
-        # Loads are detected by the optimizer's new `state` object. `param_groups` would not do, because ZeRO replaces
-        # it in every step.
+        # Each optimizer's `state` object. load_state_dict() replaces it, which reveals a load. `param_groups` would not
+        # work for this, because ZeRO replaces it in every step.
         self._states: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
-        # The weights' versions and a copy of the buffers at the optimizer's last load. A forward pass may change the
-        # buffers.
+        # The parameters' version counters and a copy of the buffers, from the optimizer's last load_state_dict(). The
+        # buffers are copied because a forward pass may change them before the first step.
         self._loaded: tuple[Marks, Tensors] = [], {}
         self._watch = Watch(lambda: boxes_in(parameters_of(session)))
         self._written = False, 0.0  # The result of _find_writes() before the first step.
-        self._after: Marks | None = None  # The weights' versions after the latest step, if its post-step hook ran.
+        self._after: Marks | None = None  # The weights' version counters after the latest step, if its hook ran.
 
     def watch(self, copies: bool) -> None:
         """Starts watching. With `copies` it also copies the weights, because a new run may have to start from them."""
@@ -194,9 +193,7 @@ class Script:
         return self.optimizer()[0] != "absent" and self._find_writes()[1] > 0.5
 
     def is_loaded_late(self) -> bool:
-        """Whether the script has written the weights while its optimizer already had steps, as after loading a
-        checkpoint.
-        """
+        """Whether the weights were overwritten and the optimizer has earlier steps, as after loading a checkpoint."""
         return self.optimizer()[0] == "stepped" and self._find_writes()[0]
 
     def _find_writes(self) -> tuple[bool, float]:
@@ -205,7 +202,7 @@ class Script:
         return self._written if self.has_stepped else self._watch.written(may_wait=may_resume)
 
     def _is_rewritten(self) -> bool:
-        """Whether somebody has written into the parameters since the latest step."""
+        """Whether anything has written to the parameters since the latest optimizer step."""
         return self._after is not None and self._watch.marks() != self._after
 
     def _is_first_rewrite(self) -> bool:

@@ -1,8 +1,8 @@
 """Asks the daemon to undo a job's changes to a run if the job ends without an update, edit or score.
 
-Most changes wait for the job's first update, but two cannot. flush() must show a loaded state to other processes, and a
-job must adapt a run with another tensor layout or other profiles before it can register. Daemons before 0.2.0 cannot
-undo, so the replaced run stays archived.
+Most changes wait for the job's first update, but two cannot. flush() must publish a loaded state to other processes.
+And if the stored run has another tensor layout or other profiles, a job must convert it before it can register. Daemons
+before 0.2.0 cannot undo, so the replaced run stays archived.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class _Note(NamedTuple):
     run: str = ""
     """The id of the run that the name had before the job changed it."""
     failure: Error | None = None
-    """The error of the request to record the undo, if it failed."""
+    """The error, if the request to record the undo failed."""
 
 
 # The pending undos by name. They outlive an EMA, because a loop over checkpoints may create one EMA for each.
@@ -64,7 +64,7 @@ class Undo:
 
     @contextlib.contextmanager
     def holding(self) -> Iterator[None]:
-        """Keeps the daemon from undoing until the block ends, even if the job unregisters. Call begin() inside."""
+        """Postpones the undo until the with block ends, even if the job unregisters. Call begin() inside the block."""
         try:
             yield
         finally:
@@ -110,7 +110,7 @@ class Undo:
 
     def _release(self) -> None:
         if self._is_holding:
-            # If this request fails, the daemon's hold ends with the connection, or when the EMA is closed.
+            # If this request fails, the undo stays postponed only until the connection or the EMA is closed.
             with contextlib.suppress(Error):
                 undo_calls.release(self._session.client, self._session.name)
             self._is_holding = False

@@ -17,10 +17,10 @@ class EmadWarning(RuntimeWarning):
 class ResumeWarning(EmadWarning):
     """A resume is not exact, or emad had to guess which run the weights belong to.
 
-    A job that loads no EMA state and passes none of ``resume=``, ``rewind=`` and ``updates=`` is matched with the runs
-    under its name by its weights, at its first update or read. Where that is not conclusive, emad acts as follows:
+    If a job loads no EMA state and passes none of ``resume=``, ``rewind=`` and ``updates=``, emad compares its weights
+    with the runs stored under its name, at the first update or read. If that is not conclusive, emad acts as follows:
 
-    - With earlier weights of a run, the EMA rolls back to the nearest stored version. If that is of a later step,
+    - With earlier weights of a run, the EMA rolls back to the nearest stored version. If that is from a later step,
       updates are skipped until training has passed it.
     - With a run's weights and a fresh optimizer, the EMA resumes if they are the latest weights. Otherwise the job
       counts as a fine-tuning, and a new EMA starts.
@@ -29,11 +29,11 @@ class ResumeWarning(EmadWarning):
       resumes from the nearest version. With a fresh optimizer a new EMA starts, and reading it before its first
       update gives the raw weights.
     - With weights that resemble an imported run, the EMA resumes.
-    - With a model that has other layers, a new EMA starts if the optimizer is fresh. Otherwise emad raises an error.
+    - If the model has different layers, a new EMA starts if the optimizer is fresh. Otherwise emad raises an error.
     - If an optimizer that has stepped is loaded after the constructor, and there is no EMA to resume, the new EMA
       starts from the loaded weights instead of the constructor's.
 
-    Two kinds of job may get the stored run although they go on to start a new one. To avoid that, pass
+    Two kinds of job may read the stored run although they later start a new one. To avoid that, pass
     ``resume="never"``:
 
     - A job without ``optimizer=`` that reads the EMA before its first step gets the stored values and count. The
@@ -41,10 +41,10 @@ class ResumeWarning(EmadWarning):
     - A sharded job that loads weights after the constructor, and calls ``save()`` or ``score()`` before it updates or
       loads a state, saves or scores the stored run, because one rank alone cannot tell whose weights those are.
 
-    Until a job under a used name updates or loads a state, emad keeps the constructor's weights in host memory, under
-    DDP once for each node. With PyTorch 2 you may step the optimizer before a load, as ``get_state_dict()`` does, as
-    long as you do not update the EMA. A job that dies during a load leaves the run as it is on disk; steps and scores
-    that a failing disk has not stored may be lost.
+    If the name already has a run, emad keeps a copy of the model's initial weights in host memory (one per node under
+    DDP) until the job updates the EMA or loads a state. With PyTorch 2 you may step the optimizer before a load, as
+    ``get_state_dict()`` does, as long as you do not update the EMA. A job that dies during a load leaves the run as it
+    is on disk; steps and scores that a failing disk has not stored may be lost.
     """
 
 
@@ -53,7 +53,7 @@ class DaemonWarning(EmadWarning):
 
 
 class PerformanceWarning(EmadWarning):
-    """emad slows training down, and has cost it 30 s so far."""
+    """emad is slowing training down, and the delay has added up to 30 s."""
 
 
 class UsageWarning(EmadWarning):
@@ -82,7 +82,7 @@ def warn(text: str, category: type[EmadWarning] = EmadWarning) -> None:
 
 
 class Once:
-    """Remembers whether something has been reported, so that it is reported only once."""
+    """A flag for reporting something only once."""
 
     def __init__(self) -> None:
         self.is_reported = False

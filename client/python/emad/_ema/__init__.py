@@ -5,7 +5,7 @@
     resume/     decides whether a stored run is resumed when the job starts or loads a state
     reader      waits for updates, and reads, saves and scores the EMA
     pusher      counts updates and sends the weights to the daemon
-    session     owns the client, the registration, and the run's state (record.py); closed.py finds a closed EMA
+    session     owns the daemon connection and the run's state (record.py); closed.py locates an EMA after close()
     topology    which processes hold the model: one, DDP replicas, or shards
     source      which tensors are averaged, and where they are; unaveraged.py has the rule for all others
 

@@ -1,4 +1,4 @@
-"""Checks the types of arguments, such as a name passed as the decay. The errors suggest what was probably meant."""
+"""Catches arguments of the wrong type, such as a name passed as the decay, and suggests what was probably meant."""
 
 from __future__ import annotations
 
@@ -10,10 +10,7 @@ import torch
 
 
 def refusal(value: Any, what: str, accepted: str) -> TypeError:
-    """Returns the error for an argument of the wrong type.
-
-    `what` names the argument, and `accepted` its valid values.
-    """
+    """Returns a TypeError for the argument named `what`. `accepted` describes its valid values."""
     return TypeError(f"{what} is {_text_of(value)}; {accepted} is accepted{_meant(value)}")
 
 

@@ -62,8 +62,8 @@ def surrounding(owner: object, name: str, around: Callable[[], Any]) -> Iterator
 def training_goes_on(otherwise: str, kind: type[Exception] = Error) -> Iterator[None]:
     """Turns an exception of type `kind` into a warning, so that training continues.
 
-    `otherwise` ends the warning, and says what happens instead. Callers that write files through other libraries pass a
-    broader `kind`.
+    `otherwise` is appended to the warning and states the consequence, such as "this score is not kept". Callers that
+    write files through other libraries pass a broader `kind`.
     """
     try:
         yield

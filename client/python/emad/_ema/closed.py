@@ -29,7 +29,7 @@ class LastVersion(NamedTuple):
     """The ids under which the daemon may store the EMA's run."""
     step: int
     number: int | None
-    """The version number, which distinguishes this version from another job's edit at the same step.
+    """The version number. Another job may have edited the EMA, which creates a new version at the same step.
 
     If it is None, `step` is only the last step at which a push was due. Other ranks may not have pushed that step yet,
     or the daemon may have refused it.
@@ -50,7 +50,7 @@ class LastVersion(NamedTuple):
             with contextlib.suppress(NoModelError, NoVersionError):
                 with client.view(found.version, tensors=[], part=True) as view:
                     step, is_same = view.step, self.number in (None, view.version)
-                # A provisional version comes from a job that only evaluates, which has usually loaded this same EMA.
+                # Accept a provisional version too. It was loaded by an evaluation job, usually from this same EMA.
                 if is_same or shown.get("provisional"):
                     if step < self.step or not is_same:
                         text = f"only up to step {step} of {self.step}" if is_same else "as another job has loaded it"

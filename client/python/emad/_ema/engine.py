@@ -75,7 +75,7 @@ class Engine:
         self._gather: ParamGather | None = None
         self._missing_update = MissingUpdate(self, options.name)
         self.score_feed = ScoreFeed()
-        # This restores the grad mode, because Ctrl-C may keep an inner torch.no_grad() from exiting.
+        # Restore the grad mode on exit, because Ctrl-C may keep an inner torch.no_grad() from doing so.
         with torch.set_grad_enabled(torch.is_grad_enabled()):
             names.take(options.name, lambda: self._open(source, options, setup), self.abandon)
 
@@ -106,7 +106,7 @@ class Engine:
     def read_count(self) -> int:
         """Returns the update count that the user's script sees.
 
-        If the script has loaded weights since construction, another run may be resumed, so the count is recomputed.
+        Weights that the script has loaded since construction can change which run is resumed, and thus the count.
         """
         may_change = self.session.record.phase is Phase.PENDING and self.is_between_updates
         if may_change and not self.session.is_closed:
@@ -171,8 +171,8 @@ class Engine:
             self._gather = self._gather or ParamGather(self.session.source.parameters())
             self._modes.on_update()
             self.exporter.before_push()
-            # Skip the replica comparison while a parameter all-gather is pending, because the replicas then differ.
-            # is_late() warns about that.
+            # Check that the replicas have equal weights, except during a pending parameter all-gather, when they differ
+            # anyway. is_late() warns about that case.
             if not self._gather.is_late(self.name):
                 self.topology.check.update(self.name, self.updates, self.session.source.replicated, target)
             if self.pusher.limit_every():
@@ -183,7 +183,7 @@ class Engine:
             needs_refresh = self.shadow.mirror.module is not None and (self._modes.may_write or not live.is_supported())
             if needs_refresh:
                 self.pusher.attempt(self.shadow.refresh)
-            # Report the cost of `posthoc` after a push, because only then does the daemon surely have those profiles.
+            # Report the memory and disk cost of `posthoc=` only now. Before a push, the daemon may lack its profiles.
             interval = self.options.posthoc
             if interval is not None and self._should_report_posthoc_cost():
                 _posthoc.report_cost(self.client, self.name, interval)
@@ -194,14 +194,14 @@ class Engine:
 
     @entry
     def prepare(self, target: Any) -> bool:
-        """Opens the run and finds the target's tensors, as update() does before it pushes. Returns False on failure."""
+        """Does everything that update() does before it sends the weights. Returns False on failure."""
         self.expect_no_update()
         return self._prepare_or_omit(modules.as_module(target))
 
     def checksum(self, weights_at: Callable[[Any], list[torch.Tensor]]) -> dict[str, str]:
         """Returns push metadata with a checksum of the model's weights, for updates that push an avg_fn's results.
 
-        The daemon needs the checksum to recognize the model's weights when a job resumes.
+        The daemon never sees the model's own weights then, but it must recognize them when a job resumes.
         """
         return self.session.registered().checksum.metadata(weights_at(self.session.source.places))
 
@@ -217,7 +217,7 @@ class Engine:
         return is_done
 
     def omit_update(self, refusal: Error | None = None) -> None:
-        """Counts an update that an adapter skips: as refused if `refusal` is given, and otherwise as lost."""
+        """Records that an update was skipped. It counts as refused if `refusal` is given, and otherwise as lost."""
         self.pusher.omit(refusal)
 
     def is_recorded(self) -> bool:
@@ -238,7 +238,7 @@ class Engine:
 
     @entry
     def flush(self, timeout: float | None = None) -> None:
-        # If a later EMA has taken the run's name, this one's values are in this process, so there is nothing to flush.
+        # An EMA that has lost its name to a newer one keeps its values in this process, so it has nothing to flush.
         if self.session.record.phase is not Phase.DISPLACED:
             self.resumer.show()
             self.reader.flush(timeout)
@@ -249,7 +249,8 @@ class Engine:
         self._missing_update.on_copy()
         self.shadow.sync()
         state = self.resumer.state(with_values)
-        # Emit the deferred warning about an early read, unless this state may only be a template to load into.
+        # Issue any pending warning that the EMA was read before its first update. Hold it back if the script may have
+        # called state_dict() only to load a checkpoint into the result.
         if not self.session.has_optimizer and "torch.distributed.checkpoint" not in sys.modules:
             self.resumer.read_warning.emit()
         return self._gathered(state) if self._is_saved_whole else state
@@ -267,10 +268,11 @@ class Engine:
         return values
 
     def fit_template(self, values: MutableMapping[str, Any], prefix: str = "") -> None:
-        """Removes the get_extra_state() entries from a state dict that a sharded job takes before any update or load.
+        """Removes the get_extra_state() entries from a sharded EMA's state dict, until the first update or load.
 
-        torch.distributed.checkpoint loads into that state dict, and fails if the checkpoint lacks one of its keys, as
-        existing checkpoints may. The EMA does not need these entries, because it uses the model's extra state.
+        At that point the script probably passes the state dict to torch.distributed.checkpoint.load(), which fails if
+        the checkpoint lacks one of its keys. Existing checkpoints may lack these entries. The EMA does not need them,
+        because it uses the model's extra state.
         """
         is_training = self.is_pending and self.session.has_optimizer
         if is_training and self.topology.plan is not None:
@@ -294,7 +296,7 @@ class Engine:
         self.pusher.fence()
 
         def load_written_values() -> bool:
-            """Loads the script's writes to the averaged module with the new count. Returns whether it did."""
+            """If the script has written to the averaged module, loads those values at `updates` and returns True."""
             return not self.is_pending and self.shadow.take_written(
                 lambda values: self.resumer.load(Incoming(values, updates))
             )
@@ -314,12 +316,12 @@ class Engine:
         self.session.reconfigure(schedule, register)
         if incoming is not None:
             self._missing_update.on_load()
-            # A freed model's weights were kept in case the EMA had to start from them. Release them now.
+            # If the model was deleted, its weights were kept as possible initial values. They can be freed now.
             self.session.source.on_free()
 
     @entry
     def is_load_refused(self, problems: Sequence[str]) -> bool:
-        """Returns whether this rank has `problems` with a loaded state. Raises if only another rank has some.
+        """Returns whether this rank found `problems` in a loaded state. Raises if only other ranks found any.
 
         This is a collective: all ranks must call it.
         """
@@ -386,7 +388,7 @@ class Engine:
         return self.session.dropped(self.options.profile)
 
     def modes_of(self, target: Any) -> Modes:
-        """Returns a helper that switches the target's layers to their training modes while EMA values are written."""
+        """Returns a helper that puts the target's layers back into the modes that they have during training."""
         return self._modes.of(target, self.updates)
 
     def copy_to(self, target: Any) -> None:
@@ -424,8 +426,8 @@ class Engine:
 
     @entry
     def set_attributes(self, attributes: Mapping[str, Any]) -> None:
-        """Adds attributes that readers get with the EMA. They are sent once this job has chosen its run."""
-        # Wait for the background copy in Python. If the C library waited instead, Ctrl-C would surface only later.
+        """Adds JSON attributes for the EMA's readers. They are sent once it is decided which run this job continues."""
+        # Wait for the background copy of the weights here. A wait inside the C library would delay Ctrl-C.
         self.pusher.fence()
         session, before = self.session, self.session.attributes
         session.attributes = {**before, **attributes}
@@ -513,7 +515,8 @@ class Engine:
         if session.options.resume == "adapt" and rows():
             source.check_adaptable({row["name"]: tuple(row["shape"]) for row in rows()})
         if topology.plan is not None and source.attributes():
-            # Fetch the run's attributes, so that the new registration keeps them in addition to the shard layout.
+            # Call rows() for its side effect: show() caches the stored run's attributes. Otherwise, registering would
+            # replace them with just the shard layout.
             rows()
 
     @uncompiled
@@ -526,7 +529,8 @@ class Engine:
         if is_exiting or os.getpid() != process:
             return
         session = self.session
-        # Only the training and main threads may wait for the background copy. Any other may be the copying thread.
+        # Only the training and main threads may wait for the background copy of the weights. Any other thread could be
+        # the one that makes the copy, and would deadlock.
         is_script = threading.get_ident() in (self.turns.training_thread, threading.main_thread().ident)
         must_defer = not is_script or self.turns.callers or self.pusher.is_capturing() or is_traced()
         if must_defer:
@@ -604,7 +608,7 @@ class Engine:
 
     @entry
     def _reaches_daemon(self) -> bool:
-        """Returns whether the daemon responds. Once the run is open, all ranks of a sharded EMA get the same answer."""
+        """Returns whether the daemon responds. In Phase.OPEN, all ranks of a sharded EMA get the same answer."""
         if self.topology.plan is not None and self.session.record.phase is Phase.OPEN:
             return self.pusher.attempt(lambda: self.topology.together(self.reader.flush, "reach its daemon"))
         # A DDP replica must skip the same updates as rank 0, so that their counts stay equal.
@@ -621,9 +625,10 @@ class Engine:
 
     @entry
     def _settle_for_read(self) -> None:
-        """Processes any loaded state before a swap begins.
+        """Applies pending writes and chooses which values to read, before a swap begins.
 
-        Doing so during the swap could release the run's name, and with it the staging buffers that the swap uses.
+        This may unregister the job from the daemon, which frees its staging buffers. A swap saves the model's weights
+        in those buffers, so this must not happen during one.
         """
         self.shadow.sync()
         self.resumer.prepare_read("use" if self.session.has_optimizer else "peek")
@@ -640,8 +645,8 @@ class Engine:
                 self.resumer.before_step(optimizers)
             except Exception as error:  # noqa: BLE001  # No failure of the EMA may stop training.
                 self.pusher.fail(error)
-        # Only rank 0 checks for a forgotten update(), because under DDP a script may update on rank 0 only. Callbacks
-        # call update() themselves.
+        # Only rank 0 checks for a forgotten update(), because under DDP a script may update on rank 0 only. The
+        # Lightning and Transformers callbacks need no check, as they call update() themselves.
         if self.topology.is_first and not self._is_callback:
             self._missing_update.on_step()
         self.pusher.on_step()

@@ -1,4 +1,4 @@
-"""Implements save() and score(). A single rank of a node may call them, even before the job has chosen its run."""
+"""Implements save() and score(). On one node, a single rank may call them, even before the resume decision is made."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ class Exporter:
         resumer.read_warning.emit()
         updates = session.record.count.updates
         early = _Score(profile or session.options.profile, _scores.as_floats(scores), lower, updates, updates)
-        if resumer.held is not None:  # Applying a loaded state is a collective, and this rank may be the only caller.
+        if resumer.held is not None:  # This rank may be the only caller, so it cannot apply the loaded state.
             self._score_stored(early._replace(step=resumer.held.step), resumer.held)
             return resumer.held.step
         is_one_of_several = topology.follows or is_shard
@@ -104,9 +104,9 @@ class Exporter:
                     self._give(score)
 
     def _score_stored(self, score: _Score, copy: held.Held) -> None:
-        """Scores a loaded state.
+        """Stores a score for a loaded state that has not been sent to the daemon yet.
 
-        The score is sent again with the next update, when the daemon is sure to have the version.
+        The score is also queued for the next update, by which time the daemon has the state.
         """
         self._early_scores.append(score)
         if runs.has_version(self._session, copy.state, score.step):

@@ -24,8 +24,8 @@ def open_trainer(
 ) -> EngineTrainer:
     """Registers an EMA with the options of Client.trainer.
 
-    `made` is the host memory that the first training step will allocate, or None if that is unknown or on a GPU. If
-    not even `made.sure` bytes are left beside the EMA, this raises OutOfMemoryError. If only those are, it warns.
+    `made` is the host memory that the first training step will allocate, or None if that is unknown or on a GPU. Raises
+    OutOfMemoryError if the EMA leaves less than `made.sure` bytes, and warns if it leaves less than `made.likely`.
     """
     register = functools.partial(EngineTrainer, client, name, start, **options)
     if made is None:

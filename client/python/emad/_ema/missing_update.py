@@ -1,8 +1,8 @@
 """Warns if a script steps its optimizer but never updates its EMA.
 
-An EMA that starts late on purpose also has no updates for a while, and checkpoints may save its state during that time.
-So the warning comes at once only if the script uses the EMA's values. Otherwise it comes when the EMA is closed or the
-program exits, if there has still been no update.
+A script may start its EMA late on purpose, and save checkpoints in the meantime. So the warning is immediate only if
+the script uses the EMA's values, as in an evaluation. Otherwise it comes when the EMA is closed or the program exits,
+if there has still been no update.
 """
 
 from __future__ import annotations
@@ -15,14 +15,14 @@ from .._base.closing import is_failing
 from .._models.optimizers import call_before_steps_of_any
 from .._warn import UsageWarning, warn
 
-_STEPS_MIN = 2  # An update comes after its optimizer step, so a read after just one step is no sign of a mistake.
+_STEPS_MIN = 2  # After one step, a correct script may simply not have reached its first update() yet.
 
 
 class MissingUpdate:
     """Warns at most once: when the values are used, the EMA is closed or garbage-collected, or the program exits."""
 
     def __init__(self, ema: object, name: str | None) -> None:
-        """`name` is None if the user has given none, in which case no other process reads the EMA."""
+        """`name` is None for an unnamed EMA, which no other process reads."""
         self._name = name
         self._steps = 0
         self._has_reader = name is not None
@@ -31,7 +31,6 @@ class MissingUpdate:
         self._finalizer = weakref.finalize(ema, self._collected)
 
     def on_step(self, *_: object) -> None:
-        """Called when an optimizer changes the weights."""
         self._steps += 1
 
     def on_load(self) -> None:
@@ -54,7 +53,6 @@ class MissingUpdate:
             self._warn()
 
     def finish(self) -> None:
-        """Called when the script closes the EMA."""
         self.check()
         self.cancel()
 

@@ -1,8 +1,8 @@
 """A weak reference to the model, so that the EMA does not keep it alive.
 
-Third-party EMA classes have their own copy, so scripts delete the model to free its memory. emad builds state dicts and
-the averaged module from the model, so it replaces a freed model with a stand-in. The stand-in has the model's buffers
-and unaveraged tensors, but no memory for the parameters that the daemon stores.
+Third-party EMA classes keep their own copy of the model, so scripts expect `del model` to free its memory. emad still
+needs the model's structure for state dicts and the averaged module, so it replaces a freed model with a stand-in. The
+stand-in has the model's buffers and unaveraged tensors, but no memory for the parameters that the daemon stores.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class ModelReference:
 
     @property
     def module(self) -> torch.nn.Module:
-        """The unwrapped module or, once that is freed, a new object of its class with the same layers and tensors."""
+        """The unwrapped module. After it is freed, this is a stand-in with the same class, layers and tensors."""
         module = self._module()
         return self._shell if module is None else module
 

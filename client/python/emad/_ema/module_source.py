@@ -101,7 +101,7 @@ class ModuleSource(WeightSource):
         super().__init__(type(self.module).__name__, owner)
         self.is_pipeline = is_stage_list(model)
         self.holder: Callable[[], object] = lambda: None
-        """Returns the EMA object. The model may have it as an attribute, and copies of the model must not copy it."""
+        """Returns the user's EMA object, so that copies of the model can skip it if it is one of their attributes."""
         self.stores_infinity: Callable[[], bool] = lambda: True
         """Returns whether the daemon accepts buffers with infinite values. Daemons of earlier releases refuse them."""
         self._choice = Choice()
@@ -112,10 +112,10 @@ class ModuleSource(WeightSource):
         self._trainable_only, self._skips_teacher = trainable_only, skips_teacher
         # Drop the optimizer from the options, so that the EMA does not keep its state alive.
         self._options = dataclasses.replace(options, optimizer=None)
-        self._has_teacher = False  # Whether the stored run includes `teacher_model`, which an earlier release averaged.
+        self._has_teacher = False  # Whether the stored run, made by an earlier release, averages `teacher_model`.
         # The tensor names of the stored run. Earlier releases registered tied weights under all their names.
         self._known: Collection[str] = ()
-        # Maps each tensor name to its names in an earlier release's run, which include Fabric's wrapper prefix.
+        # Earlier releases registered tensors with Fabric's wrapper prefix. This maps each current name to those names.
         self._former: dict[str, list[str]] = {}
         self.found: Places
         # A template for copies of the module, and the tensor shapes for which it was made.
@@ -149,7 +149,7 @@ class ModuleSource(WeightSource):
         return places
 
     def choose(self, names_at_daemon: Callable[[], Collection[str] | None]) -> None:
-        """Decides which tensors are averaged, and thus returned by all_places()."""
+        """Decides which tensors are averaged. all_places() returns the result."""
         known, teacher = functools.cache(lambda: names_at_daemon() or ()), self._frozen_teacher(self.module)
         self._has_teacher = teacher is not None and any(name.startswith(f"{TEACHER}.") for name in known())
         found = Places(self.module, self._teacher_of(self.module))
@@ -200,7 +200,7 @@ class ModuleSource(WeightSource):
         if target is self.model and self.found.seem_current():
             if self._may_be_weak or self.is_pipeline:
                 return None
-            # The script has passed this object before, so it keeps it alive, and a weak reference is safe.
+            # The script has passed this same model twice, so it is not a temporary and a weak reference is safe.
             self._may_be_weak = True
         found = self._places_of(unwrap(target))
         found.places = self._in_registered_order(found.places)
@@ -211,8 +211,8 @@ class ModuleSource(WeightSource):
         needed = {id(one.found()) for one in own if name_of(one) in kept or name_of(one).startswith(self.unlisted)}
         # Keep non-contiguous parameters, from which the averaged module gets its memory format, such as channels_last.
         needed.update(id(one) for one in parameters_in(self.module) if is_plain(one) and not one.is_contiguous())
-        # Keep the weights of layers that merge them in eval(), as LoRA does. Such layers are unmerged whenever an
-        # unaveraged tensor is read.
+        # Keep the weights of layers that merge them in eval(), as LoRA does. emad unmerges such layers before it reads
+        # an unaveraged tensor, and that needs their real weights.
         if self.following(dict.fromkeys(name for name in map(name_of, self.places) if name not in kept)):
             needed.update(id(one) for layer in writing_layers(self.module) for one in parameters_in(layer))
         stand_in = stand_in_for(self.module, {id(one.found()) for one in own} - needed, self._not_copied())
@@ -241,7 +241,7 @@ class ModuleSource(WeightSource):
         return {key: value for key, value in found.items() if value}
 
     def lacking(self, found: Places, module: torch.nn.Module | None) -> dict[str, Any]:
-        """Returns the attribute ``emad.lacks``, which describes the state_dict entries that the daemon does not have.
+        """Returns the run attribute ``emad.lacks``, which describes the state_dict entries that the daemon lacks.
 
         They include the get_extra_state() entries of `module`, if it is given.
         """
@@ -306,7 +306,7 @@ class ModuleSource(WeightSource):
 
     def as_saved(self, state: Any) -> Any:
         absent = () if self._trainable_only else (place for place in self.found.all if place.state_name not in state)
-        # Add the quantized weights temporarily, because their layers read the scales from them while saving.
+        # Add the quantized weights temporarily, because their layers read the scales from them in state_dict().
         base = [place for place in absent if is_unreadable(place.found())]
         state.update((place.state_name, for_state(place.raw())) for place in base)
         saved = as_model_saves(self.module, state)

@@ -27,46 +27,45 @@ class Options:
     """Keyword options.
 
     Keyword Args:
-        optimizer: The optimizer, or a list of them, that changes the weights. With it an update returns at once: the
-            weights are copied during the next forward and backward pass, and ``optimizer.step()`` waits for that copy.
-            If anything else changes the weights, call ``fence()`` first. Without it an update returns when the weights
-            have been copied.
-        name: The name under which other processes read the EMA, and a restarted job resumes it. Without it, a name is
-            made of the class, the host and the process id.
+        optimizer: The optimizer, or a list of optimizers, that changes the weights. If given, an update returns at
+            once: the weights are copied during the next forward and backward pass, and ``optimizer.step()`` waits for
+            that copy. If anything else changes the weights, call ``fence()`` first. Without an optimizer, an update
+            blocks until the weights have been copied.
+        name: The name under which other processes read the EMA, and a restarted job resumes it. By default it is
+            generated from the class, the host and the process id.
         client: An ``emad.Client`` to use.
         url: The daemon's address, if no client is given.
-        timeout: Seconds that a request to the daemon may take. By default as long as the daemon makes progress, and 10
-            without any.
+        timeout: Seconds that a request to the daemon may take. By default a request fails only after 10 seconds
+            without progress.
         profile: The name of this EMA among several of the same model.
         schedule: A schedule to use instead of the class's own, such as ``"constant:decay=0.999"``. ``emactl explain``
             lists them.
-        profiles: Further EMAs of the same weights, such as ``{"slow": "yolo:decay=0.99999"}``.
-        precision: ``"model"`` rounds every operation to the weights' dtype, as the originals do. By default the EMA of
-            bfloat16 and float16 weights is kept in float32. ``"f64"`` is for decays very close to 1.
-        updates: How many updates there have been already.
-        resume: Whether the run under this name is resumed. By default it is if a loaded state or the model's weights
-            are of that run, and otherwise it is archived and a new one starts. ``"auto"`` resumes it whatever the
-            weights are, and ``"must"`` also raises if there is none. ``"adapt"`` resumes the tensors that it shares
-            with the model. ``"never"`` archives it, unless a state of it is loaded.
+        profiles: Additional EMAs of the same weights, such as ``{"slow": "yolo:decay=0.99999"}``.
+        precision: ``"model"`` rounds every operation to the weights' dtype, as the replaced classes do. By default the
+            EMA of bfloat16 and float16 weights is kept in float32. ``"f64"`` is for decays very close to 1.
+        updates: The update count to start from.
+        resume: Whether to resume the run stored under this name. By default it is resumed if a loaded state or the
+            model's weights belong to it. Otherwise it is archived and a new run starts. ``"auto"`` resumes it whatever
+            the weights are, and ``"must"`` also raises if there is none. ``"adapt"`` resumes the tensors that it shares
+            with the model. ``"never"`` archives it, unless a state saved from it is loaded.
         rewind: What happens if the run is ahead of ``updates``. ``"back"`` rolls it back, and ``"continue"`` keeps its
             values.
-        every: Copy the weights at every k-th update only; each copy then counts as k updates. ``"auto"`` is 1 on the
-            CPU, and on a GPU as long as the copies keep up.
+        every: Copy the weights at every k-th update only; each copy then counts as k updates. ``"auto"`` uses 1 on the
+            CPU. On a GPU it uses 1 unless the copies cannot keep up with training.
         policy: If the daemon lags, ``"block"`` waits, ``"skip"`` skips the update, and ``"coalesce"`` drops an older
             one.
-        guards: What the weights must satisfy, as for ``Client.trainer``.
-        device_buffer: How many bytes of GPU memory may be used, also as ``"2G"``. ``report`` shows what ``"auto"``
-            chose.
-        weights: Tensors to average instead of the model's own of the same names, such as an optimizer's float32 master
-            weights, or a function that returns them at every update.
-        attributes: JSON values that readers find with the EMA.
+        guards: Checks that the weights must pass, as for ``Client.trainer``.
+        device_buffer: The GPU memory that emad may use, in bytes or as a string such as ``"2G"``. ``report`` shows
+            what ``"auto"`` chose.
+        weights: Tensors to average in place of the model's tensors with the same names, such as an optimizer's float32
+            master weights. It may also be a function that returns them, which is called at every update.
+        attributes: JSON values that are stored with the EMA for its readers.
         wire: The dtype in which weights travel to a daemon on another host, as for ``Client.trainer``.
-        group: The process group that holds the model, where the model itself does not reveal it, as with pipeline
-            parallelism.
-        former_urls: With ``resume="adapt"`` on fewer nodes than before, the daemons of the nodes that have left.
-        posthoc: Keep two more EMAs, and a snapshot of both every so many steps, from which ``emactl tune`` finds the
-            best EMA length after the run. Aim at 20 or more snapshots. The first update reports the cost in memory and
-            disk.
+        group: The process group that holds the model, if it cannot be inferred, as with pipeline parallelism.
+        former_urls: With ``resume="adapt"`` on fewer nodes than before, the daemon URLs of the removed nodes.
+        posthoc: Keep two extra EMAs, and snapshot both at this interval in steps. After the run, ``emactl tune`` uses
+            the snapshots to find the best EMA length. Aim for 20 or more. The first update reports the cost in memory
+            and disk.
         marked: The names of the tensors that the pattern ``@marked`` matches in a schedule's rules.
         in_place: Has no effect. It is accepted for older scripts.
     """
@@ -140,7 +139,7 @@ def options_of(owner: object, given: Mapping[str, Any]) -> Options:
 
 
 def takes_options(cls: Class) -> Class:
-    """Lists the options in the signature and the docstring of a class whose constructor takes them as ``**options``."""
+    """Class decorator that adds the options to the signature and docstring of a class that takes ``**options``."""
     constructor = vars(cls)["__init__"]
     signature = inspect.signature(constructor)
     *own, rest = signature.parameters.values()

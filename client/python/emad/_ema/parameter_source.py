@@ -29,7 +29,7 @@ from .source import Read, Tensors, WeightSource
 
 
 class _Table(dict[int, Any]):
-    """Maps an index to the parameter that holding() has set, or else to the one passed to the constructor."""
+    """The parameters by index: those passed to ParameterSource.holding() if it is active, or else the original ones."""
 
     def __init__(self, references: Sequence[Callable[[], Any]]) -> None:
         super().__init__()
@@ -90,7 +90,7 @@ class ParameterSource(WeightSource):
 
     @contextlib.contextmanager
     def holding(self, parameters: Sequence[torch.Tensor]) -> Iterator[None]:
-        """Uses these parameters instead of the constructor's inside the with block."""
+        """Inside the with block, uses `parameters` instead of those that were passed to the constructor."""
         self._table.update(enumerate(parameters))
         try:
             yield

@@ -49,14 +49,14 @@ class Pusher:
         self.every = Every(None if options.every == "auto" else options.every)
         self.trouble = Trouble()
         self.is_asynchronous = False
-        """Whether the copy of the weights may outlast update(). It may if optimizer.step() waits for that copy."""
+        """Whether update() may return before the weights are copied. optimizer.step() then waits for the copy."""
         self.is_in_step = False
         """Whether in_step() is running. Requests then fail at once if the daemon is known to hang."""
         self.calls = 0
         """The number of update() calls. Loads and failures do not change it, so it is the same on all ranks."""
         self._failed_call = -2
         self._write_check = WriteCheck()
-        # One entry per update that was skipped before the run was open: True if refused, False if lost.
+        # One entry per update that was skipped before the resume decision: True if it was refused, False if lost.
         self._early: list[bool] = []
         self.are_attributes_unsent = False
         self._phase = phase_of(options.own_schedule, self.every.value)
@@ -79,7 +79,7 @@ class Pusher:
             self._follow_device(tensors, range(len(tensors)))
 
     def limit_every(self) -> bool:
-        """Lowers the copy interval that every="auto" chose, if the schedules or frequent reads require it.
+        """Lowers the copy interval that every="auto" chose if it is too long for the schedules or for frequent reads.
 
         Returns whether the interval was lowered.
         """
@@ -92,7 +92,7 @@ class Pusher:
         if every.is_teacher and pushes_whole_model:
             every.lower(1)
         elif every.is_teacher and session.topology.plan is not None:
-            # Shards could only change the interval with a collective call, so warn instead.
+            # Changing the interval of a sharded EMA would need a collective, so warn instead.
             text = f"is read at nearly every step, but changes only at one in {before}: pass every=1"
             self._teacher_warning.warn(f"'{session.name}' {text}", UsageWarning)
         if every.value < before:
@@ -107,7 +107,7 @@ class Pusher:
         count = _advanced(before, weight)
         self.calls += 1
         self.every.on_update()
-        # Report to the daemon the updates that were skipped before this job had a registration.
+        # Report the updates that were skipped before this job had registered with the daemon.
         while self._early:
             is_refused = self._early.pop()
             session.missed.add(Counts(refused=-1) if is_refused else Counts(lost=-1))
@@ -117,7 +117,7 @@ class Pusher:
         is_due = (count.updates - count.extra - self._phase) // every != (
             before.updates - before.extra - self._phase
         ) // every
-        if not is_due:  # The next copy of the weights will also count for this update.
+        if not is_due:  # Skip the copy. The next one is weighted to cover this update too.
             session.commit(count=count)
             if session.trainer is not None:
                 session.trainer.pass_over(count.updates)
@@ -154,7 +154,7 @@ class Pusher:
             self._device.on_step()
 
     def omit(self, refusal: Error | None = None) -> None:
-        """Counts an update that is not pushed: as refused if `refusal` is given, and otherwise as lost."""
+        """Records that an update was skipped. It counts as refused if `refusal` is given, and otherwise as lost."""
         session, is_refused = self._session, refusal is not None
         self.calls = self._failed_call = self.calls + 1
         if session.trainer is not None and session.record.is_own:
@@ -190,7 +190,8 @@ class Pusher:
             before = self.is_in_step
             try:
                 self.is_in_step = True
-                # A rank of a sharded EMA must not fail alone here. Its flush fails instead, and raises on all ranks.
+                # Skip this check for a sharded EMA, because it would raise on one rank and leave the others waiting.
+                # The flush detects a hung daemon instead, and raises on all ranks.
                 if session.topology.plan is None:
                     self.check_stall()
                 return work()
@@ -224,7 +225,7 @@ class Pusher:
             self._collect_from_device(trainer, self._device)
 
     def stages(self) -> HostMemory | None:
-        """Returns the staging buffers in shared memory, in which a swap can save the model's own weights."""
+        """Returns the shared-memory buffers used for pushes. A swap borrows them to save the model's own weights."""
         if self._device is not None:
             return self._device.memory
         trainer = self._session.trainer
@@ -265,7 +266,7 @@ class Pusher:
                 trainer.release(index)
 
     def leave(self) -> None:
-        """Releases the weights and the GPU resources. Called before a registration ends."""
+        """Releases the weights and the GPU resources. Called before the job unregisters from the daemon."""
         self._write_check.cancel()
         if self._device is not None:
             self._close_device()
@@ -277,7 +278,7 @@ class Pusher:
         self.warn_failure(error, updates)
 
     def warn_failure(self, error: Exception, updates: int | None = None) -> None:
-        """Like fail(), but a timeout does not make later requests fail. For pushes, the C library does that itself."""
+        """Like fail(), but does not mark the daemon as hung after a timeout. For pushes, the C library does that."""
         self._failed_call, record = self.calls, self._session.record
         self.trouble.begin(record.name, record.count.updates if updates is None else updates, error)
 
@@ -333,7 +334,7 @@ class Pusher:
     ) -> None:
         """Pushes the weights, and then stores `count` in the session's record.
 
-        In this order, a signal handler never sees an update count whose weights have not been submitted.
+        This order ensures that a signal handler never sees an update count whose weights have not been submitted.
         """
         step, tensors = count.updates, None
         try:
@@ -366,8 +367,8 @@ class Pusher:
         if device is None:
             trainer.push_taken(step, tensors, enclosure, self.is_asynchronous and check.has_passed)
             return
-        # may_wait lets the copy overlap with training, which needs a smaller GPU buffer. Until the write check has
-        # shown that the weights stay unchanged between steps, the fence makes the training stream wait for the copy.
+        # may_wait lets the copy overlap with training, which needs a smaller GPU buffer. Overlapping is safe only once
+        # WriteCheck has seen no writes between optimizer steps. Until then, fence() makes the training stream wait.
         device.push(step, tensors, enclosure, may_wait=self.is_asynchronous)
         if not check.has_passed:
             device.fence()
@@ -394,7 +395,7 @@ class Pusher:
         return tensors
 
     def _convert(self, trainer: EngineTrainer, tensors: list[Any], indices: Iterable[int]) -> None:
-        """Converts tensors to the registered dtypes, because a model may be converted while it trains."""
+        """Casts tensors back to their registered dtypes, in case the script has cast the model during training."""
         for index in indices:
             source, tensor = trainer.sources[index], tensors[index]
             if tensor is None:
@@ -449,7 +450,7 @@ class Pusher:
                 self.succeed()
 
     def _collect(self, trainer: EngineTrainer) -> None:
-        """Waits for the end of a background copy."""
+        """Waits for the background copy of the weights, and handles its result."""
         try:
             trainer.fence()
             self.succeed()
@@ -468,7 +469,7 @@ class Pusher:
 
 
 def _advanced(count: Count, weight: float) -> Count:
-    """Returns the counters after one more update, with `weight` being the argument of update().
+    """Returns the counters after a call of update(weight=weight).
 
     An integer `weight` counts as that many steps. Any other counts as one step, and is sent with the push.
     """

@@ -104,13 +104,13 @@ class Reader:
                 if attempt == _ATTEMPTS - 1 or not may_retry:
                     raise
                 if session.topology.follows:
-                    self.flush()  # This waits while rank 0 starts a new run.
+                    self.flush()  # Rank 0 may be starting a new run. Wait for it before retrying.
         raise AssertionError("not reached")
 
     def peek(
         self, profile: str | None, consume: Consume, known: tuple[int, int], starts_new: bool, start: Tensors | None
     ) -> Version:
-        """Like read(), but also works before the job has chosen its run.
+        """Like read(), but also works while it is undecided whether the job resumes the stored run.
 
         If `starts_new` is true, `consume` gets the initial values of a new run. These are the model's weights,
         overridden by `start`.
@@ -131,7 +131,7 @@ class Reader:
         return version
 
     def state(self, read: Callable[[str, Consume], Version], with_values: bool = True) -> State:
-        """Returns a copy of all profiles, each read with `read`. Without `with_values`, the main one is left empty."""
+        """Copies all profiles with `read`. If `with_values` is false, the main profile is left empty."""
         # Retry until all profiles have the same step. In a signal handler, the daemon may advance between two reads.
         for _ in range(_ATTEMPTS):
             shown = self._shown()
@@ -169,8 +169,8 @@ class Reader:
         self.flush()
         with session.source.completing(path, tied_once) as file:
             name = self._locate().version
-            # This daemon has the whole EMA. part=True only suppresses the warning about missing tensors, which the
-            # source adds to the file afterwards.
+            # This daemon has the whole EMA. part=True only suppresses the warning about missing unaveraged tensors,
+            # which completing() adds to the file afterwards.
             exported = session.client.export(name, profile, file, dtype=dtype, part=True, tied_once=tied_once)
         return exported if file is path else exported._replace(bytes=os.path.getsize(path))
 
@@ -184,7 +184,7 @@ class Reader:
             return view.step
 
     def _locate(self) -> Location:
-        """Returns the names under which the EMA is served. It may replace session.client, so read that afterwards."""
+        """Returns the EMA's names at the daemon. This may reconnect, so access session.client only afterwards."""
         return self._session.locate(self._pusher.step_of(self._session.record.count.updates))
 
     def _show(self) -> dict[str, Any]:
@@ -195,8 +195,8 @@ class Reader:
     def _lacks(self, profile: str | None) -> bool:
         """Whether a read of this profile must return the model's own weights.
 
-        This happens only before the job has decided whether to resume: it is not registered, or the stored run does
-        not have the profile.
+        That is only possible before the resume decision, if the job is not registered or the stored run lacks the
+        profile.
         """
         session = self._session
         if not session.record.is_undecided or self.is_interrupting():
@@ -260,8 +260,9 @@ class Reader:
         count, step = self._session.record.count, versions[main].step
         is_count_off = self._is_in_handler() and step and pusher.step_of(count.updates) != step
         if is_count_off:
-            # Make the saved update count match the saved values. Either the interrupted update was applied but not
-            # counted, or the last update has not reached the daemon from all ranks.
+            # A signal handler is saving, and the update count does not match the values that were read. Either the
+            # interrupted update was applied but not yet counted, or some rank has not pushed the last update. Correct
+            # the saved count.
             count = count._replace(updates=step if step > count.updates else step + pusher.every.value - 1)
         counters = {name: (version.updates, version.calls) for name, version in versions.items()}
         lineage = (shown or (self._show() if self._session.is_open else {})).get("lineage", "")
@@ -276,7 +277,7 @@ class Reader:
             version = Version(view.version, view.step, view.updates, calls, "cadence=" in metadata["emad.schedule"])
             if version[:2] != known:
                 values: Tensors = view.state_dict()
-                # Until the first update after a registration, the daemon may lack newly added tensors.
+                # The daemon gets newly added tensors only with the next update, so take them from the model.
                 if session.trainer is not None and view.version <= session.trainer.version:
                     values = session.source.completed(values, lambda: self._dropped(profile))
                 with torch.no_grad():
@@ -315,9 +316,9 @@ class Reader:
         )
 
     def _flush_in_handler(self, timeout: float | None) -> None:
-        """Waits for the newest step that all ranks have pushed.
+        """Waits until the daemon has averaged the newest step that all ranks have pushed.
 
-        A rank that the signal stopped at an earlier step will never push this rank's latest one.
+        The signal may have stopped another rank at an earlier step, so this rank's latest step may never be complete.
         """
         session = self._session
         if not self.is_interrupting():
@@ -334,7 +335,7 @@ class Reader:
         await_step(session.client, session.name, min(steps), timeout, self._is_rolled_back)
 
     def _is_rolled_back(self) -> bool:
-        """Whether rank 0 has rolled back past this DDP replica's latest step, as when it loads a state first."""
+        """Whether rank 0 has rolled the run back to before this DDP replica's latest step, as by loading a state."""
         topology = self._session.topology
         if not topology.follows or topology.replicas is None:
             return False
@@ -355,17 +356,17 @@ class Reader:
             try:
                 trainer.flush(timeout)
             except NoModelError:
-                # The daemon had lost the run, and the trainer has now registered again. The next update warns of it.
+                # The daemon had lost the run, and the trainer has registered again. The next update warns about that.
                 trainer.flush(timeout)
         except RefusedError as error:
             warn(f"'{session.name}': {error}; the EMA continues without it", DaemonWarning)
 
     def _flush_with_others(self, timeout: float | None) -> None:
-        """Like _flush(), but without a timeout it waits longer for late ranks, which may be writing a checkpoint."""
+        """Like _flush(), but if `timeout` is None, it waits longer for late ranks, which may be saving a checkpoint."""
         session, patience = self._session, None
         warning_due = time.monotonic() + session.client.timeout
         while timeout is None and self._may_wait_for_peers():
-            # Use a short timeout. The request in _late_ranks() then detects whether the daemon hangs.
+            # Flush with a short timeout. If the daemon itself hangs, the request in _late_ranks() raises.
             with contextlib.suppress(TimeoutError):
                 return self._flush(session.client.timeout / 10)
             late, patience = self._late_ranks(), patience or Patience(OTHERS_SECONDS)

@@ -1,4 +1,4 @@
-"""The state of an engine's run, as one immutable record. An exception or a signal never sees a partial change."""
+"""The state of an EMA's run. It is one immutable record, so an exception or signal cannot leave it half changed."""
 
 from __future__ import annotations
 
@@ -60,22 +60,22 @@ class Record(NamedTuple):
     name: str
     schedule: Schedule
     specification: str
-    """The schedule in use: `schedule.specification`, or the alternative that the resumed run has."""
+    """The schedule in use: `schedule.specification`, or one of `schedule.alternatives` if the resumed run uses that."""
     count: Count  # type: ignore[assignment]  # This field shadows tuple.count().
     phase: Phase = Phase.PENDING
     pushed_step: int = 0
-    """The last step at which a push was due. A DDP replica waits until rank 0 has pushed it."""
+    """The last step at which the weights were due to be sent. A DDP replica's reads wait until rank 0 has sent it."""
     generation: int = 0
     """A counter that increases whenever the EMA's values change other than by an update, such as by a load."""
     mismatch: Mismatch = "none"
     refusal: Error | None = None
-    """The error with which the daemon reported `mismatch`, the difference between the stored run and the script."""
+    """The daemon's error that explains `mismatch`, that is, how the stored run differs from what the script defines."""
     ids: tuple[tuple[str, ...], tuple[str, ...]] = ((), ())
-    """The run's current ids and its original ids, from the daemons of all nodes."""
+    """The run's (current ids, original ids), one per node. A rollback changes only the current ids."""
 
     @property
     def is_undecided(self) -> bool:
-        """Whether the job has not chosen its run yet, because the script may still load a checkpoint."""
+        """Whether it is still undecided which run this job continues. The script may yet load a checkpoint."""
         return self.phase is Phase.PENDING or self.phase is Phase.FRESH
 
     @property

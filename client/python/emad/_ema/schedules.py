@@ -44,8 +44,8 @@ def with_key(specification: str, pair: str) -> str:
 def with_rules(specification: str, rules: Iterable[str]) -> str:
     """Returns the specification with `rules` appended to its own rules.
 
-    A rule that an existing one already covers is skipped. The daemon would warn that it matches no tensor, although the
-    user did not write it.
+    A rule is skipped if an existing one already matches all its tensors. Otherwise the daemon would warn the user about
+    an unused rule that they never wrote.
     """
     own = [rule.partition("=")[2].strip() for rule in specification.split(";")[1:]]
     added = [rule for rule in rules if not any(_covers(pattern, rule.partition("=")[2]) for pattern in own)]
@@ -69,7 +69,10 @@ def warmup_decay(step: float, gamma: float, power: float) -> float:
 
 
 def phase_of(specification: str | None, every: int) -> int:
-    """Returns the remainder `update % every` at which to copy, for a schedule that uses only every n-th update."""
+    """Returns the value of `update % every` at which to copy the weights.
+
+    Some schedules use only every n-th update, and the copies must coincide with those updates.
+    """
     if specification is None or every == 1:
         return 0
     rhythm, rest = ctypes.c_uint64(), ctypes.c_uint64()

@@ -1,4 +1,4 @@
-"""Scores from evaluators in other processes, as rows for the trainer's logger."""
+"""Fetches the scores that evaluators in other processes have stored, as rows for the training framework's logger."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ class ScoreFeed:
             self._seen.setdefault(int(row[STEP]), {}).update(row)
 
     def skip_own(self, step: int, scores: Mapping[str, Any], profile: str | None) -> None:
-        """Marks scores that this process has submitted, and therefore logged itself, as already logged."""
+        """Keeps poll() from returning scores that this process has submitted, since it has already logged them."""
         for name, value in scores.items():
             # A score that is not a number was already skipped with a warning.
             with contextlib.suppress(TypeError, ValueError, RuntimeError):

@@ -63,8 +63,6 @@ class Seed(NamedTuple):
 
 
 class Session:
-    """An engine's connection to its run."""
-
     def __init__(
         self, client: Client, name: str, source: WeightSource, topology: Topology, options: Options, schedule: Schedule
     ) -> None:
@@ -75,19 +73,19 @@ class Session:
         source.name = name
         self.is_unnamed = options.name is None
         self.trainer: EngineTrainer | None = None
-        """The current registration with the daemon.
+        """The handle for this job's registration with the daemon, or None if it is not registered.
 
-        It is also None after an interrupted registration, which may or may not have replaced the previous one.
+        It is also None after an interrupted attempt to register, which may or may not have replaced the old handle.
         """
         self.attributes = dict(options.attributes or {})
         self.optimizers: list[weakref.ref[Any]] = []
         # True if any rank has an optimizer. A frozen pipeline stage has none, but must make the same collective calls.
         self.has_optimizer = False
         self.before_close: Callable[[], None] = lambda: None
-        """Called before a registration ends."""
+        """Called before the job unregisters from the daemon."""
         self.has_updated = threading.Event()
         self.has_name = True
-        """Whether the job holds the run's name. While it does not, it has no registration."""
+        """Whether the job holds the run's name. A job that has released the name is not registered with the daemon."""
         self._end_keeping_open: Callable[[], None] | None = None
         self.missed = Missed(name)
         self.is_closed = self._is_name_locked = False
@@ -97,7 +95,7 @@ class Session:
         self._dtypes: dict[str, torch.dtype] = {}  # The dtype with which each tensor was first registered, by name.
         self._registered_marks: frozenset[str] = frozenset()
         self._registered_rules: list[str] | None = None  # Caches source.rules(), which has to walk the model.
-        # The stored run's attributes. They are kept until the script supplies its own.
+        # The stored run's attributes. Registering preserves them unless the script supplies its own.
         self._former_attributes: Mapping[str, Any] = {}
 
     @property
@@ -138,8 +136,8 @@ class Session:
     def reconfigure(self, schedule: Schedule | None, register: Callable[[], None]) -> None:
         """Changes the main profile's schedule, if one is given, and calls `register`.
 
-        The change sets `record.mismatch`, upon which `register` sends the schedule to the daemon if the job has chosen
-        its run. If the schedule is invalid or cannot be sent, the record keeps the previous one.
+        A change sets `record.mismatch`. That makes `register` send the schedule to the daemon, unless the resume
+        decision is still pending. If the schedule is invalid or cannot be sent, the record keeps the previous one.
         """
         before = self.record
         if schedule is None or (schedule.specification, schedule.marked) == (
@@ -196,14 +194,14 @@ class Session:
     def guards(self) -> Guards:
         """Returns the `guards` option for Client.trainer.
 
-        By default, one non-finite value makes the daemon refuse the whole step. The daemon skips only the affected
-        tensor if several nodes must keep the same steps, or if an infinite mask buffer would get every step refused.
+        By default, one non-finite value makes the daemon refuse the whole step. In two cases it must skip only that
+        tensor: with several nodes, whose daemons must all average the same steps, and with an infinite mask buffer, for
+        which an older daemon would refuse every step.
         """
         is_default = self.options.guards is None and (self.topology.has_other_nodes or self.source.has_refused_masks)
         return "nonfinite=skip-tensor" if is_default else self.options.guards
 
     def registered(self) -> EngineTrainer:
-        """Returns the trainer. Raises ClosedError if there is none."""
         if self.trainer is None or self.is_closed:
             raise ClosedError(f"the trainer of '{self.name}' is closed")
         return self.trainer
@@ -233,7 +231,8 @@ class Session:
     def locking_name(self, seconds: float = _LOCK_SECONDS) -> Iterator[bool]:
         """Locks the run's name at the daemon, and yields whether that succeeded. All ranks must call it.
 
-        Without the lock, another job could find the name free between two registrations of this job.
+        This job sometimes unregisters and registers again. Without the lock, another job could take the name in
+        between.
         """
         name, was_locked, topology = self.name, self._is_name_locked, self.topology
         asks = topology.rank == 0 and not (was_locked or self.is_unnamed)
@@ -269,7 +268,7 @@ class Session:
         self, start: Tensors, step: int, resume: str, rewind: str = "refuse", profiles: Mapping[str, str] | None = None,
         lineage: str | None = None,
     ) -> None:  # fmt: skip
-        """Replaces the registration. This is a collective: all ranks must call it.
+        """Registers with the daemon, replacing any earlier registration. All ranks must call it.
 
         `start` holds the initial weights, which are used if the run has no version yet. `lineage` is the branch history
         of a saved EMA that the caller will load next, or "" if that history is unknown.
@@ -283,7 +282,7 @@ class Session:
         self.topology.registered(self.registered(), self.client.timeout)
 
     def adapt(self, keeps_profiles: bool = False) -> None:
-        """Changes the run to have the script's tensors and, unless `keeps_profiles`, its profiles.
+        """Makes the stored run match the script's tensors, and also its profiles unless `keeps_profiles` is set.
 
         This is a collective: all ranks must call it.
         """
@@ -294,7 +293,7 @@ class Session:
     def reschedule(self) -> None:
         """Sends the record's schedule to the daemon. This is a collective: all ranks must call it.
 
-        It avoids a new registration, which is much slower, unless the set of `@marked` tensors has changed.
+        It avoids registering again, which is much slower, unless the set of `@marked` tensors has changed.
         """
         trainer = self.trainer
         if trainer is not None and self._registered_marks == self.record.schedule.marked:
@@ -355,7 +354,7 @@ class Session:
         self.registered().set_attributes({**self.attributes, **self.source.attributes()})
 
     def keep_run_open(self) -> None:
-        """Keeps evaluators waiting for this job while it has no registration, until it registers again or closes."""
+        """Marks the run as unfinished until the job registers again or closes, so that evaluators keep waiting."""
         if self._end_keeping_open is None:
             self._end_keeping_open = name_calls.keep_run_open(self.client, self.name, self)
 
@@ -473,7 +472,8 @@ class Session:
         self.topology.registered(self.registered(), self.client.timeout)
 
     def _go_back(self, step: int, first_step: Any) -> None:
-        # Keep the newest version's shard layout attribute, to match the other nodes' versions until the next step.
+        # Roll back with the shard layout attribute that the newest version has. It must match that of the other nodes'
+        # versions until the next step.
         with self.client.view(self.name, tensors=[], part=True) as newest:
             attributes = {**self.attributes, **self.source.attributes(), MARK: newest.attributes.get(MARK)}
         self.registered().set_attributes(attributes)

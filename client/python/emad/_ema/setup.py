@@ -45,7 +45,7 @@ class Setup:
     has_own_function: bool = False
     is_callback: bool = False
     is_always_replicated: bool = False
-    """Whether all processes create the EMA before they wrap the model in DDP, and share it even without a name."""
+    """Whether all ranks share the EMA even without a name. The script creates it before wrapping the model in DDP."""
     shadow: torch.nn.Module | None = None
     """A module that the user supplies to hold the EMA. The EMA starts from its values."""
 
@@ -143,8 +143,8 @@ def _placement(source: ModuleSource, options: Options, setup: Setup, daemon: Dae
     if not is_whole:
         return None
     placement = source.placement
-    with contextlib.suppress(Error):  # The registration will raise the same error later.
-        # Detect a stored run with module tensor names instead of placement keys, as earlier releases registered them.
+    with contextlib.suppress(Error):  # Registering with the daemon raises the same error later.
+        # Detect a run from an earlier release, which named tensors as in this rank's module, not the whole model.
         known, keys = set(daemon()[1]), {part.key for parts in placement.values() for part in parts}
         is_older = bool(known) and known <= placement.keys() and not keys <= known
     per_rank: list[Any] = [None] * world

@@ -47,7 +47,7 @@ class ShadowStyle:
 
     prepare: Callable[[torch.nn.Module], torch.nn.Module] = lambda module: module
     keeps_buffers: bool = True
-    """Whether a write that changes only buffers survives the next update."""
+    """Whether the EMA keeps a user's write that changes only the copy's buffers, or the next update discards it."""
     takes_passing: bool = False
     """Whether non-persistent buffers are copied from the model at each read."""
     device: torch.device | None = None
@@ -72,13 +72,13 @@ class ShadowModel:
         self.mirror = Mirror()
         self.wake, self.fence, self._modes = wake, pusher.fence, modes
         self._generation = -1
-        self._watched: list[Place] = []  # The model's tensors that are watched to detect changes of unaveraged values.
+        self._watched: list[Place] = []  # Model tensors whose changes make the copy's unaveraged values stale.
         self._marks = marks_of(self._watched)
         self._device, self._dtype = style.device, None
 
     @property
     def is_current(self) -> bool:
-        """Whether the copy was filled after the last change of the EMA."""
+        """Whether the shadow model was refreshed after the last change of the EMA."""
         return (
             self.mirror.updates == self._session.record.count.updates
             and self._generation == self._session.record.generation
@@ -86,11 +86,11 @@ class ShadowModel:
 
     @property
     def lags_model(self) -> bool:
-        """Whether the model's unaveraged tensors have changed since the copy was filled."""
+        """Whether the model's unaveraged tensors have changed since the shadow model was refreshed."""
         return bool(self._watched) and not self._session.is_closed and marks_of(self._watched) != self._marks
 
     def module(self) -> torch.nn.Module:
-        """Returns the copy without refreshing its values. Creates it if necessary."""
+        """Returns the shadow model without refreshing its values. Creates it if necessary."""
         mirror, source = self.mirror, self._source
         with mirror.at_work():
             needs_new_copy = mirror.module is None or mirror.is_other() or source.has_other_ties(mirror)
@@ -108,7 +108,7 @@ class ShadowModel:
             return mirror.module
 
     def convert(self, device: torch.device | None, dtype: Any) -> None:
-        """Moves or casts the copy. If it does not exist yet, the change is applied when it is created."""
+        """Moves or casts the shadow model. If it does not exist yet, the change is applied when it is created."""
         if self.mirror.module is None:
             self._device, self._dtype = device or self._device, dtype or self._dtype
         else:
@@ -132,7 +132,7 @@ class ShadowModel:
         return module
 
     def refresh(self) -> torch.nn.Module:
-        """Refreshes and returns the copy.
+        """Refreshes and returns the shadow model.
 
         If the user has replaced its layers, as with fuse(), it is returned unchanged until the next update.
         """
@@ -178,10 +178,10 @@ class ShadowModel:
         self._watched = []
 
     def on_use(self) -> None:
-        """Called when the copy is used without a refresh.
+        """Called when the shadow model is used without a refresh.
 
-        If all its parameters were overwritten before the first update, the script has loaded a state and may only be
-        evaluating it, so the run's name is released.
+        If the script has overwritten all its parameters before the first update, it has loaded a checkpoint and may
+        only be evaluating. The run's name is then released, so that a training job can use it.
         """
         session = self._session
         may_release_name = session.record.phase is Phase.PENDING and session.has_name
@@ -199,7 +199,7 @@ class ShadowModel:
             self._take_written(self._style.keeps_buffers or not is_update)
 
     def take_written(self, take: Callable[[Mapping[str, Tensors]], None], buffers: bool = True) -> bool:
-        """If the user has written to the copy, calls `take` with the resulting EMA and returns True.
+        """If the user has written to the shadow model, calls `take` with the resulting EMA and returns True.
 
         With `buffers` false, writes that changed only buffers are ignored.
         """
@@ -214,7 +214,7 @@ class ShadowModel:
             return True
 
     def overruled(self, change: Callable[[], None]) -> None:
-        """Runs `change`, which replaces the EMA. If it succeeds, discards the user's pending writes to the copy."""
+        """Runs `change`, which replaces the EMA's values. On success, discards pending writes to the shadow model."""
 
         def work() -> None:
             change()
@@ -226,7 +226,7 @@ class ShadowModel:
         self._session.topology.finish(work)
 
     def replace(self, module: Any) -> None:
-        """Uses the user's module as the copy, and its values as the EMA."""
+        """Uses the user's module as the shadow model, and its values as the EMA."""
         module = as_module(module)
         if not isinstance(module, torch.nn.Module):
             raise refusal(module, "the averaged module", "a torch.nn.Module")
@@ -262,8 +262,8 @@ class ShadowModel:
         with modes.training():
             source.carry(following, module)
         modes.unround()
-        # Watch all buffers of layers with an unaveraged buffer. BatchNorm changes its running statistics without
-        # incrementing their `_version`, but that of num_batches_tracked reveals the change.
+        # If a layer has an unaveraged buffer, watch all its buffers. BatchNorm updates its running statistics without
+        # incrementing their `_version`, so only the `_version` of num_batches_tracked reveals the change.
         tables = {id(place.table) for place in following if place.is_buffer}
         self._watched = [*following, *(place for place in source.all if id(place.table) in tables)]
         self._marks = marks_of(self._watched)
@@ -312,7 +312,7 @@ class ShadowModel:
     def _values(self, written: list[Place]) -> Tensors:
         """Returns the EMA with the user's writes applied.
 
-        A tensor of the copy that is only a rounded form of the daemon's is taken from the daemon, so that the EMA of a
+        If a tensor in the shadow model equals the daemon's after rounding, the daemon's is used. That way the EMA of a
         bfloat16 model keeps its float32 precision.
         """
         mirror, source = self.mirror, self._source

@@ -82,7 +82,6 @@ class ShadowAccess:
 
     @entry
     def replace(self, module: Any) -> None:
-        """Takes the user's module as the shadow model, and its values as the EMA."""
         self.shadow.replace(module)
 
     @entry
@@ -133,10 +132,10 @@ class ShadowAccess:
 
     @entry
     def _asked(self, read: Callable[[], torch.nn.Module], is_kept: bool = False) -> torch.nn.Module:
-        """Calls `read` to refresh the shadow model, and raises if that fails.
+        """Calls `read` to refresh the shadow model.
 
-        A failure only warns and returns the stale module if training reads it at every step, as a teacher, or if
-        `is_kept` says that the user already has a reference to it.
+        A failure normally raises. It only warns and returns the stale module in two cases: training reads the module at
+        every step, as a teacher, or the user already has a reference to it (`is_kept`).
         """
         record, module = self._session.record, self.shadow.mirror.module
         is_teacher = self._last_read in ((record.generation, record.count.updates - back) for back in (0, 1))
@@ -164,7 +163,8 @@ class ShadowAccess:
     def _fill(self, follows: bool) -> None:
         """Refreshes the shadow model if it is stale.
 
-        With `follows` it also checks the model's unaveraged tensors, which is too slow for each read of a tensor.
+        With `follows`, it also checks whether the model's unaveraged tensors have changed. That is too slow to do on
+        every tensor access.
         """
         mirror, updates = self.shadow.mirror, self._session.record.count.updates
         if mirror.is_at_work or self.turns.is_busy:

@@ -126,7 +126,7 @@ class ShardedSource(WeightSource):
     def as_saved(self, state: Any) -> Any:
         if self._plan.placement is not None:  # Megatron's own checkpoints also store the tensors unconverted.
             return OrderedDict(by_canonical_names(state))
-        # With flat parameters, the model's state_dict() is a collective and cannot be called here.
+        # Skip this with FSDP's flat parameters, for which the model's state_dict() is a collective.
         if not self._plan.has_ranges and has_own_way(self.module):
             reshard(self.module)
             return saved_by_model(self.module, state)
@@ -214,7 +214,7 @@ class ShardedSource(WeightSource):
         if target is self._model and self.found.seem_current():
             return None
         found = self._places_of(unwrap(target))
-        # Raise for a new tensor. It is not in the sharding plan, so it would be skipped silently.
+        # Raise if the model has gained a tensor. The sharding plan lacks it, so it would be skipped silently.
         self._check_names(self.found.held, found.held)
         found.places = self._in_registered_order(found.places)
         return functools.partial(self._bind, found, target)
@@ -261,7 +261,7 @@ class ShardedSource(WeightSource):
         fill_sharded(shadow, view, self._plan.placement)
 
     def _lacking(self) -> dict[str, Any]:
-        """Returns the attribute ``emad.lacks``, which describes the state_dict entries that the daemon does not have.
+        """Returns the run attribute ``emad.lacks``, which describes the state_dict entries that the daemon lacks.
 
         It ignores a Megatron model's extra state, which is saved separately.
         """
@@ -273,10 +273,7 @@ class ShardedSource(WeightSource):
         return ((boxes[key].tensor, dtype.is_floating_point, is_buffer) for key, (_, dtype, is_buffer) in tensors)
 
     def _placement_for(self, module: torch.nn.Module) -> Placement | None:
-        """Returns where the module's shards are in the whole model.
-
-        Another Megatron model may be sharded differently.
-        """
+        """Returns where the module's shards are in the whole model. Another Megatron model may be split differently."""
         is_other = self._plan.placement is not None and module is not self.module and is_placeable(module)
         return placement_of(module) if is_other else self._plan.placement
 

@@ -26,7 +26,7 @@ from .unaveraged import Carrier, following
 
 Tensors = Mapping[str, Any]
 Read = Callable[[Callable[[Tensors], None]], object]
-"""A function that calls a callback with the EMA's tensors, by canonical names. They are valid only during that call."""
+"""A function that passes the EMA's tensors, by canonical name, to a callback. They are valid only during the call."""
 
 
 class WeightSource(abc.ABC):
@@ -44,7 +44,7 @@ class WeightSource(abc.ABC):
     infinite: Collection[str] = ()
     """The canonical names of buffers that have held infinity or NaN from the start."""
     has_refused_masks = False
-    """Whether the run has infinite buffers, but its daemon is of an earlier release that refuses them."""
+    """Whether the run has buffers with infinite values, and the daemon is too old to accept them."""
     unlisted: tuple[str, ...] = ()
     """The name prefixes of the tensors that are averaged but have no keys in the EMA's state_dict."""
 
@@ -57,9 +57,9 @@ class WeightSource(abc.ABC):
         self.all: list[Place] = []
         """The locations of all of the model's tensors, including those that are not pushed."""
         self.lacks: Mapping[str, Any] = {}
-        """For a list of parameters, the attribute ``emad.lacks``: which tensors of their module are not in the list."""
+        """For a list of parameters, the run attribute ``emad.lacks``: the module's tensors that the list omits."""
         self.placement: Placement = {}
-        """For a Megatron model, where this rank's tensors are in the whole model. It is set even for a per-rank EMA."""
+        """For a Megatron model, where this rank's tensors are in the whole model, even if each rank has its own EMA."""
         self.on_free: Callable[[], None] = lambda: None
         """Called when the script has freed the module, or a parameter of the list."""
         self._carrier = Carrier()
@@ -81,7 +81,7 @@ class WeightSource(abc.ABC):
             ) from None
 
     def snapshot(self, step: int) -> list[Any]:
-        """The tensors to push as this step."""
+        """Returns the tensors to send to the daemon for `step`."""
         return self.tensors()
 
     def named(self, step: int | None = None) -> dict[str, Any]:
@@ -121,7 +121,7 @@ class WeightSource(abc.ABC):
         return state
 
     def shapes(self) -> dict[str, tuple[int, ...]]:
-        """The shapes as the daemon has them, by the registered names."""
+        """Returns the shape with which each tensor is registered at the daemon."""
         return {place.name: tuple(place.table[place.key].shape) for place in self.places}
 
     def tied(self) -> dict[str, str]:
@@ -224,7 +224,7 @@ class WeightSource(abc.ABC):
         return ManifestError(f"tensor '{name}' of '{self.name}' is no longer in the model: {self.advice()}")
 
     def completing(self, path: Any, tied_once: bool) -> AbstractContextManager[Any]:
-        """Yields a path for the daemon's export. On exit, `path` has that export plus the unaveraged tensors."""
+        """Yields the path for the daemon to export to. On exit, `path` holds the export plus the unaveraged tensors."""
         return nullcontext(path)
 
     def as_saved(self, state: Any) -> Any:
@@ -251,12 +251,12 @@ class WeightSource(abc.ABC):
 
     @abc.abstractmethod
     def swap_in(self, target: Any, read: Read, swap: Swap) -> None:
-        """Gives the target the EMA's values until the swap is restored."""
+        """Writes the EMA's values into the target. swap.restore() brings its own weights back."""
 
     def needed(self) -> dict[str, list[str]]:
         """Returns the tensors that a loaded state must have.
 
-        Each canonical name maps to that tensor's names in the schedule's per-tensor rules.
+        Each key is a canonical name. Its value lists the names that per-tensor rules, such as `drop=`, match against.
         """
         return {}
 

@@ -1,9 +1,10 @@
 """The EMA state that a checkpoint holds, independent of the state_dict layout of each adapter.
 
-Third-party EMA classes load these states strictly, and torch.distributed.checkpoint refuses a checkpoint that lacks a
-key of the state dict that it loads into. So emad adds no keys, and stores its own data in the state dict's `_metadata`
-attribute. torch.distributed.checkpoint drops `_metadata`, so an EMA with several profiles uses the key "emad" instead,
-if its layout allows that.
+emad stores its own data in the state dict's `_metadata` attribute, because extra keys break loading: third-party EMA
+classes reject them, and torch.distributed.checkpoint fails on a checkpoint that lacks them.
+
+torch.distributed.checkpoint drops `_metadata`, which would lose any additional profiles. So an EMA with several
+profiles uses the key "emad" instead, if its state dict format tolerates unknown keys.
 """
 
 from __future__ import annotations
@@ -24,8 +25,8 @@ KEY = "emad"
 
 LOADS_ONLY_TENSORS = torch.__version__.startswith("2.3.")
 """Whether torch.distributed.checkpoint.load() fills only the tensors of a plain dict, and no numbers or strings."""
-# Under this `_metadata` key a state dict has a fingerprint of its tensors. If that no longer matches, something was
-# loaded into them in place.
+# The `_metadata` key for a fingerprint of the state dict's tensors. A mismatch shows that a checkpoint was loaded into
+# them in place.
 _TEMPLATE = "emad.template"
 
 Values = Mapping[str, Any]
@@ -57,11 +58,11 @@ class Header:
     profile: str
     """The name of the main profile."""
     counters: Mapping[str, tuple[int, float]]
-    """The (updates, calls) counters of each profile's schedule."""
+    """Each profile's (updates, calls). `calls` is the schedule's position, in which updates count by their weight."""
     runs: tuple[str, ...] = ()
     """The run's id at the daemon of each node."""
     origins: tuple[str, ...] = ()
-    """The run's original id on each node. Unlike `runs`, these stay the same when a resume abandons steps."""
+    """The run's original id on each node. Unlike `runs`, these stay the same when the run is rolled back."""
     lineage: str = ""
     """The run's branch history at this node's daemon. Together with `step` it identifies the version."""
     name: str = ""
@@ -92,10 +93,7 @@ class State:
     others: Mapping[str, Values] = field(default_factory=dict)
     """The values of the other profiles, by profile name."""
     is_as_saved: bool = True
-    """Whether `values` is in the format of the model's own state_dict().
-
-    `others` is always keyed by attribute paths.
-    """
+    """Whether `values` is in the format of the model's own state_dict(). `others` always uses attribute paths."""
     is_strict: bool = True
     """If False, tensors that the state lacks take the model's values."""
     placement: str = ""
@@ -118,8 +116,8 @@ class Incoming:
 
 def extras_of(state: State) -> dict[str, Any]:
     """Returns the data that emad adds to a state dict, in types that torch.load(weights_only=True) accepts."""
-    # With several profiles the extras are keys of the state dict, and these must not change between releases. The
-    # placement then goes into the header instead of a key of its own.
+    # With several profiles, these entries become keys of the state dict, and a new key would keep older distributed
+    # checkpoints from loading. So the placement then goes into the header's JSON.
     placement = {"placement": state.placement} if state.placement else {}
     return {
         **({} if state.others else placement),
@@ -132,8 +130,8 @@ def extras_of(state: State) -> dict[str, Any]:
 def with_extras(values: Values, updates: int | None, calls: float | None, extras: Mapping[str, Any] | None) -> State:
     """Builds a State from values and the result of extras_of().
 
-    Extras with a different update count are ignored. They are left over from the state dict that a checkpoint was
-    loaded into.
+    `extras` is ignored if its update count differs from `updates`. It is then stale: a checkpoint was loaded into an
+    existing state dict, and replaced everything but its `_metadata`.
     """
     if not extras or updates not in (None, extras["updates"]):
         return State(values, updates, calls)

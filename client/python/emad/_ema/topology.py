@@ -30,7 +30,7 @@ class Topology:
     plan: Plan | None = None
     """For a sharded model, which rank has which shard."""
     further: Collection[str] = ()
-    """The names of averaged tensors that are not the model's. With several nodes, one such tensor tracks the steps."""
+    """The names of helper tensors that emad registers besides the model's. With several nodes, one tracks the steps."""
     replicas: Copies | None = None
     check = ReplicaCheck()
     rank = 0
@@ -73,7 +73,7 @@ class Topology:
         return {}, ()
 
     def share_start(self, weights: Tensors) -> Tensors | None:
-        """Like share(), for the weights at construction.
+        """Like share(), for the model's weights at the time when the EMA is constructed.
 
         DDP replicas get rank 0's copy, or None if it has been freed.
         """
@@ -84,11 +84,11 @@ class Topology:
         return max(self.gather("every", mine))
 
     def first_step(self, mine: FirstStep) -> FirstStep:
-        """Returns the memory that the first training step allocates, to report to the daemon. This is a collective."""
+        """Returns the first training step's memory need, as reported to the daemon. This is a collective."""
         return mine
 
     def registered(self, trainer: EngineTrainer, timeout: float) -> None:
-        """Called after each registration."""
+        """Called each time the job has registered with the daemon."""
 
     def take_over(self, client: Client, name: str, resume: str, latest: int | None) -> bool:
         """Finds the stored run's shards on all nodes, and returns whether one is lost. This is a collective.
@@ -157,13 +157,13 @@ class Sharded(Topology):
         return result
 
     def first_step(self, mine: FirstStep) -> FirstStep:
-        """Returns the mean memory of the node's ranks. Pipeline stages differ, but the daemon assumes equal ranks."""
+        """Returns the mean over the node's ranks. The daemon assumes equal needs, but pipeline stages differ."""
         node = self.plan.attributes[MARK]["node"]
         here = [other for its_node, other in self.gather("the first step", (node, mine)) if its_node == node]
         return FirstStep(*(sum(parts) // len(here) for parts in zip(*here)))
 
     def registered(self, trainer: EngineTrainer, timeout: float) -> None:
-        # After each registration, the daemon must be informed again that other nodes have shards.
+        # A new registration makes the daemon forget that other nodes have shards, so notify it again.
         if self.has_other_nodes:
             self.together(lambda: together.begin(self.plan, trainer, timeout), "register its part of the model")
 

@@ -87,7 +87,7 @@ class EngineTrainer(Trainer):
 
     @property
     def reported_restarts(self) -> int:
-        """The number of lost registrations that have been reported to the user."""
+        """How many of the events counted by `restart_count` have been reported to the user."""
         return self._restart_count
 
     @property
@@ -100,7 +100,7 @@ class EngineTrainer(Trainer):
 
     @property
     def restart_count(self) -> int:
-        """How often the daemon has lost the registration."""
+        """How often the daemon has lost this trainer's registration, as it does when it restarts."""
         return int(self._facts().restart_count)
 
     def stages(self) -> Stages:
@@ -141,14 +141,14 @@ class EngineTrainer(Trainer):
         return str(self._client.show(self.model)["waits_for"] or "")
 
     def continue_job(self, has_updated: threading.Event, missed: Missed) -> None:
-        """Attaches the state that all registrations of a job share.
+        """Attaches the state that must survive when the job registers again with a new trainer.
 
         close() marks the run as finished only if `has_updated` is set.
         """
         self._ending.has_updated, self._ending.missed = has_updated, missed
 
     def close_for_successor(self) -> None:
-        """Closes without waiting for the run to be written to disk, because a new registration follows."""
+        """Closes without waiting for the run to be written to disk, because the job is about to register again."""
         self._disk_check.is_wanted = False
         self.close()
 
@@ -162,10 +162,7 @@ class EngineTrainer(Trainer):
             self._background.settle()
 
     def omit(self, step: int, is_refused: bool = False) -> None:
-        """Counts an update that is not pushed.
-
-        `is_refused` counts it as refused, for a reason that the caller reports.
-        """
+        """Records that an update was skipped. With `is_refused` it counts as refused, and the caller reports why."""
         with self._lock:
             if is_refused:
                 self._library.emad_push_refuse(self._handle, step)
@@ -174,7 +171,7 @@ class EngineTrainer(Trainer):
                 self._library.emad_push_omit(self._handle, step)
 
     def pass_over(self, step: int) -> None:
-        """Records an update at which no copy is due, so that evaluators learn the step at which training finished."""
+        """Records an update that `every=` skips, so that evaluators still learn the final step of training."""
         with self._lock:
             self._library.emad_push_pass(self._handle, step)
 
@@ -215,7 +212,7 @@ class EngineTrainer(Trainer):
         self._tell_refusals()
 
     def warn_if_restarted(self) -> bool:
-        """Forwards the daemon's warnings. Returns whether the daemon has lost the registration since the last call."""
+        """Forwards the daemon's warnings. Returns whether it has lost the registration since the last call."""
         return self._tell_restart()
 
     def reschedule(self, profiles: Mapping[str, str]) -> bool:
@@ -246,7 +243,7 @@ class EngineTrainer(Trainer):
     def recognize(self, checksum: int, seconds: float | None) -> Recognition:
         """Compares a checksum of weights with those of the run's past steps.
 
-        The daemon replies once all ranks have asked.
+        The daemon replies once all ranks have sent their checksums.
         """
         found = CRecognition()
         with self._lock:
@@ -255,7 +252,7 @@ class EngineTrainer(Trainer):
         return Recognition(_MATCHES[found.recognized], found.step, found.last_step)
 
     def recognize_archived(self) -> Recognition:
-        """Compares the checksum of the last recognize() call with those of the archived runs."""
+        """Looks up the checksum from the last recognize() call in the archived runs."""
         found, run = CRecognition(recognized=_abi.EMAD_RECOGNIZED_NO), c_uint64()
         with contextlib.suppress(Error), self._lock:
             _library.check(

@@ -28,8 +28,8 @@ _log = logging.getLogger("emad")
 class Trouble:
     """Tracks whether the daemon is currently failing or unresponsive.
 
-    After a timeout, a background thread waits for the daemon so that training does not have to. For a push, that is the
-    C library's thread. For any other request, such as a schedule change, this class starts one.
+    After a timeout, a background thread waits for the daemon so that training does not have to. The C library has such
+    a thread for pushes. This class starts one for any other request, such as a schedule change.
     """
 
     def __init__(self) -> None:
@@ -51,7 +51,7 @@ class Trouble:
             arguments = client, weakref.ref(self)
             self._waiting = threading.Thread(target=_await_answer, args=arguments, name="emad-stall", daemon=True)
             self._waiting.start()
-            # Give the daemon a moment to answer, because the timeout may have been caused by another rank.
+            # Wait briefly for an answer. The timeout may have been caused by a slow rank, and not by a hung daemon.
             self._waiting.join(client.timeout / 10)
 
     def begin(self, name: str, updates: int, error: Exception) -> None:

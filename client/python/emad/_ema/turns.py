@@ -40,7 +40,7 @@ class Turns:
 
 
 def in_turn(method: Method) -> Method:
-    """Decorates a method to hold the engine's lock and mark it as busy. The object must have `turns` and `shadow`."""
+    """Makes a method run under the engine's lock, with `is_busy` set. Its object must have `turns` and `shadow`."""
 
     @functools.wraps(method)
     def call(self: Any, *arguments: Any, **options: Any) -> Any:
@@ -53,8 +53,8 @@ def in_turn(method: Method) -> Method:
                 result = method(self, *arguments, **options)
                 del callers[depth:]
             except BaseException:
-                # Clean up both here and above, because Ctrl-C could interrupt a finally block. Also restore the flags
-                # of any with block that Ctrl-C has kept from exiting.
+                # A finally block could itself be interrupted by Ctrl-C, so the cleanup is duplicated here. Also restore
+                # the flags that a with block may have left set when Ctrl-C kept it from exiting.
                 del callers[depth:]
                 self.shadow.mirror.is_at_work = is_at_work
                 torch.set_grad_enabled(has_grad)

@@ -58,7 +58,7 @@ class Choice:
 
 
 def infinite_buffers(found: Places, options: Options) -> dict[str, bool]:
-    """Maps each non-finite buffer to whether it holds NaN. Skips those that the user's guards or rules handle."""
+    """Maps each non-finite buffer to whether it holds NaN. Skips those that `guards=` allows or a rule drops."""
     if b"nonfinite=apply" in (guards_text(options.guards) or b"").replace(b" ", b""):
         return {}
     buffers = {name_of(place): place.table[place.key] for place in found.places if place.is_buffer}
@@ -108,7 +108,7 @@ def name_of(place: Place) -> str:
 
 
 def following(places: Iterable[Place], averaged: Collection[str]) -> list[Place]:
-    """Returns the places of the tensors that are not named in `averaged`. One name suffices for tied weights."""
+    """Returns the tensors that are not in `averaged`. A tied weight is averaged if any of its names is."""
     tensors = [(place, tensor) for place in places if (tensor := place.found()) is not None]
     ids = {id(tensor) for place, tensor in tensors if name_of(place) in averaged}
     # A run of an earlier release may hold the bytes of a quantized tensor, which are useless without its scales.
@@ -116,7 +116,7 @@ def following(places: Iterable[Place], averaged: Collection[str]) -> list[Place]
 
 
 def marks_of(places: Iterable[Place]) -> list[tuple[int, int]]:
-    """Returns each tensor's id and `_version`, which reveal a replacement or any write except through `.data`."""
+    """Returns each tensor's (id, `_version`). These change if it is replaced or written to, except through `.data`."""
     tensors = (tensor for tensor in map(Place.found, places) if tensor is not None)
     return [(id(tensor), 0 if tensor.is_inference() else tensor._version) for tensor in tensors]
 
@@ -127,7 +127,7 @@ def for_state(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def lacking(places: Sequence[Place], module: torch.nn.Module | None, why: str) -> dict[str, Any]:
-    """Returns the attribute ``emad.lacks``, which describes these unregistered tensors and the module's extra state.
+    """Returns the run attribute ``emad.lacks``, which describes the unaveraged `places` and the module's extra state.
 
     The result is empty if nothing is missing. `why` is the reason to report, unless some tensors are quantized.
     """
@@ -167,8 +167,8 @@ def base_entries(module: torch.nn.Module, keys: Iterable[str]) -> set[str]:
 def scales_in(module: torch.nn.Module, keys: Iterable[str]) -> dict[str, bool]:
     """Returns the keys of base_entries() that are neither parameters nor buffers, such as quantization scales.
 
-    Each maps to whether it is nested under a tensor's key, like "weight.absmax". Distributed checkpoints are loaded by
-    key, so each EMA class must keep saving the same kind of key.
+    Each maps to whether it is nested under a tensor's key, like "weight.absmax". Callers use this to save the same keys
+    as earlier releases, or older distributed checkpoints would not load.
     """
     names = {key: without_fabric(canonical_name(key)) for key in base_entries(module, keys)}
     own = set(map(name_of, Places(module).all)) if names else set()
@@ -177,7 +177,7 @@ def scales_in(module: torch.nn.Module, keys: Iterable[str]) -> dict[str, bool]:
 
 
 def pairs_of(own: Iterable[Place], target: Places) -> list[tuple[Place, Place]]:
-    """Pairs each of the model's places in `own` with the target's place of that name, as (target's, model's).
+    """Returns (target's place, model's place) for each model tensor in `own` that the target has under the same name.
 
     Tensors that the two modules share are skipped.
     """
@@ -200,7 +200,7 @@ class Carrier:
     """Copies the model's unaveraged tensors into other modules."""
 
     def __init__(self) -> None:
-        # For each target layer, marks_of() its quantized tensors and the model's, so that unchanged ones are skipped.
+        # Per target layer, the marks_of() both sides after a quantized tensor was copied. Unchanged ones are skipped.
         self._copied: weakref.WeakKeyDictionary[Any, dict[str, Any]] = weakref.WeakKeyDictionary()
 
     def carry(self, model: torch.nn.Module | None, own: Sequence[Place], target: torch.nn.Module) -> None:
@@ -233,7 +233,7 @@ class Carrier:
         upload.fill(dense)
 
     def _copy_unreadable(self, there: Place, here: Place, layers: Mapping[int, torch.nn.Module]) -> None:
-        """Deep-copies a quantized tensor and its layer's attributes, as bitsandbytes keeps the scales in either."""
+        """Deep-copies a quantized tensor and its layer's attributes. bitsandbytes may keep the scales on either one."""
         layer, own = layers[id(there.table)], layers.get(id(here.table))
         copied = self._copied.setdefault(layer, {})
         if copied.get(there.key) == marks_of([there, here]):

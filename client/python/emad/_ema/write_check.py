@@ -18,7 +18,7 @@ from .._push import fences
 
 CHECKED_STEPS = 3
 SWAPPED_STEPS = 10
-"""The check also ends after this many steps with a weight swap, because some scripts swap in every step."""
+"""The check also ends after this many EMA swaps. It would otherwise never end if the script swaps at every step."""
 
 _ROW_WORDS = 1021  # A prime, so that rows do not line up with the dimensions of a layer's weights.
 _INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
@@ -27,7 +27,7 @@ _log = logging.getLogger("emad")
 
 
 class _Weights:
-    """The versions and checksums of the weights on one device, taken at an update."""
+    """The version counters and checksums of the weights on one device, recorded at an update."""
 
     def __init__(self, device: torch.device, weights: Mapping[str, torch.Tensor]) -> None:
         self.device = device
@@ -123,8 +123,8 @@ def _mark_of(tensor: torch.Tensor) -> tuple[int, int]:
 def _checksum_of(tensor: torch.Tensor) -> torch.Tensor:
     """Returns the sum of the tensor's bits, viewed as the widest integers that fit.
 
-    The sum wraps around, because a wider dtype would need a copy. Each word is weighted by its position in a row of
-    _ROW_WORDS, so that permuted values are detected too.
+    The sum may overflow and wrap around, because summing in a wider dtype would need a copy. Each word is weighted by
+    its position in a row of _ROW_WORDS, so that permuted values are detected too.
     """
     tensor, size = tensor.detach(), tensor.element_size()
     if not tensor.is_contiguous() or tensor.numel() <= 1:

@@ -144,9 +144,10 @@ class Trace(torch.overrides.TorchFunctionMode):
     def recipe(self, tensor: torch.Tensor) -> Recipe:
         """Returns a recipe that builds `tensor`, in its own shape, from the source tensors."""
         flat = self._elements(tensor)
-        if flat is None or list(tensor.shape) == (
-            list(self._shapes[flat]) if isinstance(flat, str) else flat[0] == "view" and flat[4]
-        ):
+        if flat is None:
+            return None
+        flat_shape = list(self._shapes[flat]) if isinstance(flat, str) else flat[0] == "view" and flat[4]
+        if list(tensor.shape) == flat_shape:
             return flat
         return ["view", flat, 0, 0, list(tensor.shape), [math.prod(tensor.shape[d + 1 :]) for d in range(tensor.ndim)]]
 

@@ -23,7 +23,7 @@ START_SECONDS = 60.0
 """The minimum time that a newly started daemon is given to read its EMAs from disk."""
 
 DIRECTORY_SCHEME = "dir://"
-"""The prefix of a URL that names state directories instead of a daemon."""
+"""The prefix of a URL for reading EMAs directly from the directories in which daemons save them, without a daemon."""
 
 
 class Daemon(NamedTuple):
@@ -163,7 +163,10 @@ class Connection:
         self._link = Link(len(url) if isinstance(url, (list, tuple)) else 0, timeout)
 
     def _connect(self, url: str | None, files: Sequence[str | os.PathLike[str] | None]) -> None:
-        """Connects to `url`. If that is None, starts a daemon if needed. `files` holds the token and TLS options."""
+        """Connects to the daemon at `url`. With url=None, uses the default daemon, and starts it if it is not running.
+
+        `files` is (token_file, tls_ca, tls_certificate, tls_key, tls_name), as passed to Client.
+        """
         if url is None:
             with reported(self._library):
                 _library.check(
@@ -247,7 +250,7 @@ class Connection:
 
 
 def directory_of(url: object) -> str | None:
-    """Returns the state directories that a dir:// URL names, or None for any other URL."""
+    """Returns the path in a "dir://PATH" URL, with "~" expanded, or None for any other URL."""
     if isinstance(url, str) and url.startswith(DIRECTORY_SCHEME):
         return os.path.expanduser(url[len(DIRECTORY_SCHEME) :])
     return None

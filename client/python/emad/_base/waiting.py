@@ -50,7 +50,8 @@ class _Installed(threading.local):
     def install(self, library: ctypes.CDLL, reports: Generator[int, Any, None] | None, callback: Any) -> None:
         library.emad_on_work(None)
         self.reports, self.callback = reports, callback
-        # Pass self.callback and not `callback`, because a signal handler may have just installed another one.
+        # Pass self.callback, which is kept alive, and not `callback`. A signal handler may have called install()
+        # since the previous line and replaced it, and libemad would then be left with a dangling pointer.
         library.emad_on_work(self.callback)
 
 
@@ -67,14 +68,16 @@ def reported(library: ctypes.CDLL) -> Iterator[None]:
     reports = _reports(raised)
     next(reports)
     callback, outer = _REPORT(reports.send), (_thread.reports, _thread.callback)
-    # Restore the outer callback afterwards only if it is still running, which means that a signal handler made this
-    # call from inside it. Otherwise it is left over from a call that Ctrl-C interrupted.
+    # `outer` is the callback that is already installed in this thread, if any. If it is running, a signal handler has
+    # interrupted it to make this call, so it must be restored afterwards. If not, it is left over from a call that
+    # Ctrl-C interrupted, and is dropped.
     is_nested = outer[0] is not None and inspect.getgeneratorstate(outer[0]) == inspect.GEN_RUNNING
     try:
         _thread.install(library, reports, callback)
         yield
     finally:
-        # After Ctrl-C, the garbage collector may run this block at any time and in any thread.
+        # Ctrl-C can leave this generator suspended. The garbage collector then runs this block later, possibly in
+        # another thread. So uninstall the callback only if it is still the one that this call installed.
         if _thread.reports is reports:
             _thread.install(library, *(outer if is_nested else (None, None)))
         if raised:
@@ -113,7 +116,10 @@ class Deadline:
         self._log = ProgressLog()
 
     def left(self) -> float:
-        """Returns the seconds left after a call has timed out, and logs any progress that the daemon reported."""
+        """Returns the seconds until the deadline, and logs any progress that the daemon has reported.
+
+        Call it each time one of the wait's short libemad calls times out.
+        """
         work = _abi.CWork()
         self._library.emad_client_work(self._client, ctypes.byref(work))
         reported_at = work.reported_us / 1e6

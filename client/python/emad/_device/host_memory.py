@@ -28,7 +28,8 @@ _log = logging.getLogger("emad")
 def no_stage() -> c_uint32:
     """Returns an out-parameter for the index of a staging buffer, initialized to "none".
 
-    libemad sets it directly, so Ctrl-C cannot arrive between acquiring a buffer and recording its index.
+    libemad writes the index into it in the same C call that acquires the buffer. A return value could be lost to a
+    KeyboardInterrupt before Python stores it, and the buffer would never be released.
     """
     return c_uint32(_NO_STAGE)
 
@@ -101,15 +102,16 @@ class HostMemory:
         self._stages = stages
         self._device = device
         self._mapping: _Mapping | None = None
-        # Intermediate pinned buffers by staging buffer index. None unless the driver has refused to pin shared memory.
+        # If the driver refuses to pin the staging buffers, the GPU copies to separate pinned tensors instead. This maps
+        # each staging buffer's index to its tensor. It is None as long as the driver has not refused.
         self._pinned: dict[int, torch.Tensor] | None = None
         self._lent = no_stage()
 
     def take(self, timeout: float, stage: c_uint32) -> HostCopy | None:
         """Acquires a staging buffer and stores its index in `stage`. Returns None if none is free yet.
 
-        If no push is in flight, it asks the daemon for a buffer and waits up to `timeout` seconds. With a `timeout` of
-        0 it does not ask.
+        If none is free and no push is in flight, this waits up to `timeout` seconds for the daemon to provide one.
+        With timeout=0, it returns at once without contacting the daemon.
         """
         while True:
             if self._mapping is None:
@@ -119,7 +121,7 @@ class HostMemory:
                 return HostCopy(self._mapping, stage.value, self._pinned_for(self._mapping, stage.value))
             except BusyError:
                 return None
-            except RevokedError:  # The daemon lost these buffers and has allocated new ones, so map them again.
+            except RevokedError:  # The daemon has replaced the staging buffers. Map the new ones and retry.
                 self._mapping = None
 
     def give_back(self, copy: HostCopy) -> None:
@@ -137,7 +139,8 @@ class HostMemory:
     def borrow(self, vacate: Callable[[], None]) -> HostCopy | None:
         """Borrows a free staging buffer as scratch memory. Returns None if none is free.
 
-        `vacate` is called before the trainer pushes or closes. It must move the data elsewhere and call end_loan().
+        The trainer needs the buffer back before it pushes or closes, and calls `vacate` then. That callback must copy
+        the borrower's data out of the buffer and call end_loan().
         """
         with self._stages.lock:
             loan = self._stages.loan

@@ -38,11 +38,14 @@ class MissingUpdate:
         self._steps = 0
 
     def on_copy(self) -> None:
-        """Called when the script obtains the EMA's values, for example for a checkpoint."""
+        """Called when the script obtains the EMA's values, for example for a checkpoint.
+
+        From then on, even an unnamed EMA warns at garbage collection or exit if it was never updated.
+        """
         self._has_reader = True
 
     def cancel(self) -> None:
-        """Turns the warning off, because the script does update the EMA or has replaced it."""
+        """Turns the warning off, for example because the script has called update() or replaced this EMA by another."""
         self._finalizer.detach()
         while self.hooks:
             self.hooks.pop()()
@@ -74,7 +77,10 @@ class MissingUpdate:
 
 
 def watch_steps(ema: object, name: str | None, parameters: Iterable[Any]) -> MissingUpdate:
-    """Returns a MissingUpdate with its own optimizer hooks, for an EMA that has no engine yet."""
+    """Returns a MissingUpdate that counts the steps of any optimizer that trains `parameters`.
+
+    This is for an EMA that registers with the daemon only at its first update, and so has no Engine to count steps.
+    """
     missing, references = MissingUpdate(ema, name), list(map(weakref.ref, parameters))
 
     def alive() -> list[Any]:

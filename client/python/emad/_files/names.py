@@ -18,7 +18,11 @@ _MARK = re.compile(r"(?<![^._])ema(?![^._])", re.IGNORECASE)
 
 
 def name_by(tensors: dict[str, torch.Tensor], weights: Mapping[str, Any]) -> dict[str, torch.Tensor]:
-    """Replaces numbered or dotless keys of `tensors` by the names of the matching `weights`, if that is unambiguous."""
+    """Renames the keys of an EMA's `tensors` to the names of the matching `weights`.
+
+    This handles keys that are list indices ("0", "1") or have lost their dots ("conv1weight", "conv1_weight"). If there
+    is no unambiguous match, `tensors` is returned unchanged.
+    """
     shapes = shapes_of(weights)
     if are_numbered(tensors):  # For example, score_sde stores its EMA as a list.
         buffers = ("running_mean", "running_var", "num_batches_tracked", "sigmas", "_extra_state")
@@ -52,9 +56,11 @@ def _have_order(weights: Mapping[str, Any]) -> bool:
 
 
 def own_names(weights: Mapping[str, Any], shorts: Iterable[str], mark: str = "") -> dict[str, str]:
-    """Maps LitEma's dotless keys `shorts` back to parameter names, relative to the averaged submodule.
+    """Maps EMA keys without dots back to parameter names, such as "conv1weight" to "conv1.weight".
 
-    `mark` is the text that replaced the dots, such as "_". Returns {} if some key has no match in `weights`.
+    latent-diffusion's LitEma creates such keys. `shorts` are the keys, and `mark` is the text that replaced each dot,
+    such as "" or "_". The names are relative to the submodule that was averaged. Returns {} if some key has no match
+    in `weights`.
     """
     others = {name: name.replace(".", mark) for name in map(str, weights) if not name.startswith(LIT_EMA)}
     first = next(iter(shorts), "")
@@ -105,7 +111,10 @@ def shapes_of(state: Mapping[Any, Any]) -> dict[str, Any]:
 
 
 def have_names(shapes: Mapping[str, Any], average: Mapping[str, torch.Tensor], prefix: str, least: float = 1.0) -> bool:
-    """Returns whether at least the fraction `least` of the EMA's tensors match `shapes` under `prefix`."""
+    """Returns whether the tensors of `average` appear in `shapes`, with the same shape and the key `prefix + name`.
+
+    `least` is the fraction of the tensors that must match.
+    """
     count = sum(shapes.get(prefix + name) == value.shape for name, value in average.items())
     return count > 0 and count >= least * len(average)
 

@@ -41,7 +41,10 @@ def metadata_of(state_dict: Any, module: str = "") -> Mapping[str, Any]:
 
 
 def unlisted_in(values: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Returns the tensors stored under UNLISTED: "values" for the main profile, and "profiles" for the others."""
+    """Returns the EMA tensors that the state_dict `values` carries in its `_metadata` instead of under its own keys.
+
+    The result is {"values": tensors of the main profile, "profiles": {name of another profile: its tensors}}.
+    """
     return attached(metadata_of(values, UNLISTED), values.values()) or {"values": {}, "profiles": {}}
 
 

@@ -75,8 +75,10 @@ def take_over(
 ) -> str:
     """Reshards the stored EMA if necessary, and returns the resume mode with which the ranks must register.
 
-    A lost shard should not stop training, so a new EMA starts in that case, unless `resume` is "must". If the EMA is or
-    was spread over several daemons, this is a collective: all ranks must call it.
+    If a shard of the stored EMA is lost, this warns and returns "anew", so that training goes on with a new EMA. With
+    resume="must", it raises ManifestError instead.
+
+    If the EMA is or was spread over several daemons, this is a collective: all ranks must call it.
 
     Args:
         latest: The latest step at which the EMA may resume, or None for any step.
@@ -106,7 +108,9 @@ def _find_and_reshard(
     with contextlib.ExitStack() as stack:
         clients = {plan.number: client} if plan.rank == 0 or plan.node_count == 1 else {}
         try:
-            if plan.is_first:  # `clients` is keyed by rank, so give the daemons in former_urls negative keys
+            # Each key of `clients` is the rank that reads that daemon. The daemons in `former_urls` belong to no rank
+            # of this job, so they get the keys -1, -2 and so on.
+            if plan.is_first:
                 clients.update(
                     (-1 - i, stack.enter_context(_former(url, link_of(client).timeout)))
                     for i, url in enumerate(former_urls)
@@ -120,14 +124,19 @@ def _find_and_reshard(
             average = own[plan.number].average if own else None
             if average is None or average.mark.get("nodes", 1) == 1:
                 plan.keep_id(None if average is None else average.mark.get("id"))
-                return  # One daemon has the whole EMA. If that does not fit the model, registering reports the error.
+                # The EMA is not spread over several daemons, so there is nothing to reshard. If its tensors do not
+                # match the model's, the error is reported later, when the trainers register.
+                return
         if plan.rank != 0:
             own, clients = {}, {}
         _take_over(plan, clients, own, failure, model, resume, latest)
 
 
 def _former(url: str, timeout: float | None) -> Client:
-    """Connects to a daemon that only an earlier launch used. An auto-started one may have exited with that job."""
+    """Connects to a daemon in `former_urls`, which an earlier job used but this job does not.
+
+    If the earlier job started that daemon automatically, it may have exited since, so the error says how to restart it.
+    """
     try:
         return Client(url, timeout)
     except AwayError as error:
@@ -145,7 +154,7 @@ def _take_over(
     resume: str,
     latest: int | None,
 ) -> None:
-    """Finds the newest complete EMA, and reshards it unless each daemon has the slices that its node's ranks hold.
+    """Finds the newest EMA of which all shards exist, and reshards it if its sharding differs from this job's.
 
     `clients` and `own` have an entry for each daemon that this rank reads, keyed by the first rank of its node.
     """
@@ -203,7 +212,9 @@ def _check_common_step(plan: Plan, clients: Mapping[int, Client], model: str, wh
     own = {number: whole[number].step for number in clients if number in whole}
     steps = {average.step for average in whole.values()}
     failure: Exception | None = None
-    while len(steps) > 1:  # each daemon finds its newest stored step that is at most min(steps)
+    # Until all daemons report the same step, ask those that are ahead for their newest version at or before the lowest
+    # reported step. These are dry runs, so nothing is rolled back yet.
+    while len(steps) > 1:
         common = min(steps)
         try:
             for number, step in own.items():
@@ -223,7 +234,7 @@ def _before_change(client: Client, model: str, average: Average | None) -> Avera
         return None
     try:
         if client.rollback(model, average.step, before_change=True, dry_run=True).step != average.step:
-            return average  # training has continued since the resharding
+            return average  # Training has continued since the resharding, so undoing it would lose steps.
         client.rollback(model, average.step, before_change=True)
         return _average_of(client, model)
     except NoVersionError:  # the daemon has no version from before a resharding
@@ -231,7 +242,10 @@ def _before_change(client: Client, model: str, average: Average | None) -> Avera
 
 
 def _gather_nodes(plan: Plan, own: dict[int, Node], failure: Exception | None) -> dict[int, Node]:
-    """Returns all nodes, keyed by their first ranks. This is a collective: all ranks must call it."""
+    """Gathers the `own` dicts of all ranks into one. Raises on every rank if any rank passes a `failure`.
+
+    This is a collective: all ranks must call it.
+    """
     plan.raise_if_any_failed(failure, "read its part of the average")
     return {number: node for of_rank in plan.all_gather("the former nodes", own) for number, node in of_rank.items()}
 
@@ -381,14 +395,18 @@ class _Rank(Trainer):
             return self._push(handle, step, _abi.EMAD_PUSH_WAIT if wait else 0, None)
 
     def close(self) -> None:
-        self._disk_check.is_wanted = False  # the job's real trainer registers next, and does this check when it closes
+        # Do not check whether the daemon has saved the EMA to disk. This trainer is temporary, and the job's real
+        # trainer makes that check when it closes.
+        self._disk_check.is_wanted = False
         super().close()
 
     def _start(self, *_arguments: Any) -> None:
         self._note(self.info())
 
     def _tell_warning(self, more: str = "") -> None:
-        pass  # Do not warn that tensors were not resumed: their values are about to be pushed.
+        # Trainer would warn about tensors for which the daemon has no stored EMA. That is expected here, because
+        # their values are about to be pushed.
+        pass
 
 
 def _widest(dtypes: set[torch.dtype]) -> torch.dtype:
@@ -401,7 +419,11 @@ def _widest(dtypes: set[torch.dtype]) -> torch.dtype:
 
 
 class _Carrier:
-    """Sends a node's daemon its new shard of the EMA. Registers as two ranks: one pushes, and the other commits."""
+    """Sends the new shard of the EMA to one node's daemon, in a two-phase commit.
+
+    A daemon publishes a step only once all registered ranks have pushed it, so this class registers as two ranks.
+    Rank 0 sends the values in push(). Rank 1 has no data, and its empty push in follow() is the commit.
+    """
 
     def __init__(
         self,
@@ -441,7 +463,8 @@ class _Carrier:
                     "and start again"
                 )
             self._ranks.append(_Rank(client, model, absent, rank=1, pieces={name: [] for name in held}, **options))
-            # This makes the daemon keep its previous version, so that all daemons can roll back if one of them fails.
+            # join_ballot() tells the daemon that it stores only one shard of the EMA. The daemon then keeps the
+            # previous version too, so that all daemons can roll back if one of them fails.
             self._ranks[0].join_ballot(plan.ballot)
             stages = len(client.show(model)["ranks"][0]["stages"])
         except BaseException:
@@ -456,7 +479,7 @@ class _Carrier:
         return len(self._rounds)
 
     def push(self, number: int) -> None:
-        """Sends the profiles of one round to the daemon. Readers do not see them until follow() is called."""
+        """Sends batch `number` of the profiles to the daemon. Readers see them only after follow() commits them."""
         for name in self._rounds[number]:
             values = self._values[name]
             self._push(
@@ -466,7 +489,10 @@ class _Carrier:
             )
 
     def follow(self, number: int) -> None:
-        """Commits one round's profiles with an empty push from the second rank, which lets the daemon publish them."""
+        """Commits the profiles that push(number) has sent.
+
+        The daemon publishes them once both ranks of this carrier have pushed, so this makes an empty push as rank 1.
+        """
         for name in self._rounds[number]:
             self._push(1, name, self._absent)
 

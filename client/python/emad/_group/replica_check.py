@@ -28,7 +28,8 @@ Replicated = Mapping[str, list[torch.Tensor]]
 class ReplicaCheck:
     """Compares the replicas' parameters at updates 1, 2, 4 and so on, until training has changed the parameters.
 
-    Different shards may be initialized alike, and stay equal while the learning rate is 0, so one check is not enough.
+    One check is not enough. Ranks that hold different shards may initialize them to the same values, and then look
+    like replicas for as long as the learning rate is 0.
     """
 
     def __init__(self, key: str | None = None) -> None:
@@ -42,7 +43,8 @@ class ReplicaCheck:
         if self._next:
             self._rank, self._world = torch.distributed.get_rank(), torch.distributed.get_world_size()
             self._key += f"/{self._world}"
-            # torchrun keeps the store when it restarts the ranks, so number the launches to ignore older digests.
+            # torchrun keeps its key-value store when it restarts the ranks. Count this rank's starts and put that
+            # number in the keys, so that parameter hashes from before a restart are ignored.
             self._start = rendezvous.ask(
                 lambda store: store.add(f"{self._key}/starts/{self._rank}", 1), _ANSWER_SECONDS
             )
@@ -52,7 +54,8 @@ class ReplicaCheck:
         self._count += 1
         awaits_last_result = self._count == self._last + 1 and self._is_result_pending
         if awaits_last_result and self._count_finished(0) == self._world:
-            # Check now, because rank 0 and its store may have exited by the time the EMA is first read.
+            # All ranks have made their last comparison, so fetch the result now instead of when the EMA is read.
+            # By then rank 0, which hosts the torch.distributed store with the result, may have exited.
             self.warn_if_different(name)
         if self._count != self._next:
             return
@@ -67,7 +70,10 @@ class ReplicaCheck:
                 self._count_finished(1)
 
     def warn_if_different(self, name: str) -> None:
-        """Warns if a slower rank has found that the parameters differ. Call it once the daemon has the last update."""
+        """Warns if another rank has found a difference in the parameters since this rank made its own comparison.
+
+        Call it after the daemon has received the latest update from all ranks, as all have made their comparison then.
+        """
         if self._is_result_pending:
             self._is_result_pending = False
             self._compare(name, {})
@@ -95,7 +101,10 @@ class ReplicaCheck:
 
 
 def all_parameters(target: Any, places: Iterable[Place]) -> Replicated:
-    """Returns the parameters of an unsharded model. `places` supplies them if `target` is not a module."""
+    """Returns all parameters of an unsharded model, as one group that should be equal on all ranks.
+
+    If `target` is not an nn.Module, the parameters are looked up through the references in `places`.
+    """
     places = Places(unwrap(target)).places if isinstance(target, torch.nn.Module) else places
     return {"all": [place.table[place.key] for place in places if not place.is_buffer and place.found() is not None]}
 

@@ -16,7 +16,7 @@ from .modules import Places, canonical_name, canonical_names
 
 
 class Masters:
-    """Holds the master weights, keyed by the names of the model tensors that they replace, ignoring wrappers."""
+    """Holds the master weights. Each is keyed by the name of its model tensor, without prefixes such as "module."."""
 
     def __init__(self, given: Any):
         if not callable(given) and not isinstance(given, Mapping):
@@ -37,7 +37,10 @@ class Masters:
             self._tensors[canonical_name(names[name])] = tensor
 
     def replace(self, places: Places) -> None:
-        """Makes `places`, the references to the model's tensors, refer to the matching master weights instead."""
+        """Redirects each entry of `places` from a model tensor to its master weight, so that the master is averaged.
+
+        Entries for tensors that have no master weight are unchanged.
+        """
         self._names = {place.state_name: place.name for place in places.places}
         self.refresh()
         unknown = dict(self._tensors)

@@ -24,7 +24,13 @@ from .modules import canonical_name
 Recipe = Any
 """Describes how to build a saved tensor.
 
-It is a tensor name, a "view" or "cat" list, True to keep the checkpoint's values, or None if tracing failed.
+A recipe is one of:
+
+- The name of a model tensor, which is saved unchanged.
+- ["view", recipe, offset, step, shape, strides]: a view of another recipe's result, as with torch.as_strided().
+- ["cat", recipe, count, recipe, count, ...]: takes `count` elements from each recipe in turn, until all are used up.
+- True: the tensor keeps the values that it has in the original checkpoint.
+- None: the conversion could not be traced.
 """
 
 _CHARACTERS_MAX = 12000  # The daemon limits all attributes of a model to 32768 characters in total.
@@ -41,7 +47,7 @@ def saved_as(module: torch.nn.Module, shapes: Mapping[str, Sequence[int]]) -> di
 
     Args:
         module: The averaged module, without wrappers.
-        shapes: The full shape of each averaged tensor, by its name at the daemon.
+        shapes: The full shape of each averaged tensor, keyed by the name under which the daemon stores it.
     """
     found: dict[str, dict[str, Recipe]] = {}
     for prefix, model in _pretrained(module, ""):
@@ -85,9 +91,10 @@ def _pretrained(module: torch.nn.Module, path: str) -> Iterator[tuple[str, Any]]
 
 
 def _of_base_model(prefix: str, model: Any, recipes: Mapping[str, Recipe]) -> tuple[str, dict[str, Recipe]]:
-    """Returns the prefix and rules for a checkpoint of the base model, from which fine-tuning often starts.
+    """Returns the key prefix and the conversion rules for exporting in the layout of the base model's checkpoint.
 
-    Such a checkpoint has no head, and its keys lack `base_model_prefix`.
+    Fine-tuning often starts from such a checkpoint, for example from a BertModel for BertForSequenceClassification.
+    It has no task head, and its keys lack the model's `base_model_prefix`, which is "bert" in this example.
     """
     base = f"{model.base_model_prefix}."
     inside = {name[len(base) :]: recipe for name, recipe in recipes.items() if name.startswith(base)}
@@ -115,7 +122,11 @@ def _reverting(model: Any) -> Any:
 
 
 def _revert_renaming(model: Any, state: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
-    """Reverts the key renaming of vision-language models in late transformers 4, which has no function for that."""
+    """Renames the keys of `state` back to those of the checkpoint.
+
+    Late 4.x releases of transformers rename the keys of vision-language models on load, but have no separate function
+    that reverts this.
+    """
     renaming = model._checkpoint_conversion_mapping  # noqa: SLF001
     published = {own: re.sub(r"^\^|\(.*\)", "", pattern) for pattern, own in renaming.items()}
     return {
@@ -236,9 +247,10 @@ def _pattern_rule(name: str, recipes: Mapping[str, Recipe]) -> tuple[str, Recipe
 
 
 def _with_steps(recipe: Recipe, previous: Recipe, number: int) -> Recipe:
-    """Generalizes a recipe so that its view offsets grow linearly with `number`, the last index in the tensor's name.
+    """Rewrites each view offset in a recipe as `base + step * number`, so that one rule covers a series of tensors.
 
-    `previous` is the recipe of the tensor with index `number - 1`.
+    `number` is the last index in the tensor's name, such as 5 in "experts.5.weight", and `previous` is the recipe for
+    "experts.4.weight". If these are views at offsets 500 and 400 of one fused tensor, then base is 0 and step is 100.
     """
     are_lists = isinstance(recipe, list) and isinstance(previous, list)
     have_same_form = are_lists and recipe[0] == previous[0] and len(recipe) == len(previous)
@@ -304,7 +316,10 @@ def _pattern(name: str) -> str:
 
 
 def _with_references(name: str, numbers: Sequence[str]) -> str:
-    """Replaces each of `numbers` in a dotted name by a placeholder for its position: #0, #1 and so on."""
+    """Replaces each of `numbers` in a dotted name by "#i", where i is its index in `numbers`.
+
+    For example, with the numbers ["3", "5"], "layers.3.experts.5" becomes "layers.#0.experts.#1".
+    """
     parts, start = name.split("."), 0
     for index, part in enumerate(parts):
         if part in numbers[start:]:

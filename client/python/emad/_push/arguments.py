@@ -117,7 +117,9 @@ def options_of(
         raise ValueError(f"rank is {rank} and world is {world}; rank must be in 0..world-1")
     options = CTrainerOptions()
     specifications = specifications_of(profiles)
-    if profiles is not None:  # An empty array selects the default profiles from the daemon's configuration.
+    # The C library treats None and an empty list differently. NULL selects its built-in default profile, whereas a
+    # non-NULL array with a count of 0 selects the profiles in the daemon's configuration.
+    if profiles is not None:
         options.profiles = (c_char_p * max(1, len(specifications)))(*specifications)
         options.profile_count = len(specifications)
     if attributes is not None:

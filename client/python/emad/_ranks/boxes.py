@@ -101,7 +101,8 @@ def boxes_of(tensor: Any) -> list[Box]:
 def _shard_order(tensor: Any) -> list[int]:
     """Returns the mesh dimensions in the order in which they shard the tensor.
 
-    With _StridedShard, the default order is returned, because `split_factor` already accounts for the order.
+    This is the DTensor's `shard_order` if it has one, or else 0, 1, 2 and so on. With a _StridedShard placement,
+    `shard_order` is ignored, because the placement's `split_factor` already encodes the same order.
     """
     default = list(range(len(tensor.placements)))
     entries = getattr(getattr(tensor, "_spec", None), "shard_order", None)

@@ -1,9 +1,12 @@
 """Manages an EMA between its construction, or a load, and the next update.
 
-That update "opens" the run: the resume decision is applied, and the daemon starts averaging. See record.Phase.
+The daemon stores an EMA as a "run" under a name. The "resume decision" is whether this job continues the stored run,
+rolls it back or starts a new one. It normally waits for the next update, because the script may still load a
+checkpoint. That update "opens" the run: the decision is applied, and the daemon starts averaging. See record.Phase.
 
-A read never changes a stored run. It returns what the decision would lead to: a loaded state, a copy of the stored
-version that matches the weights, the initial values of a new run, or else the stored run as it is.
+Reading the EMA before then never changes a stored run. The read returns the values that the EMA would have if the run
+were opened now: a loaded state, a copy of the stored version that matches the model's weights, the initial values of a
+new run, or else the stored run as it is.
 """
 
 from __future__ import annotations
@@ -49,12 +52,15 @@ class Peeked(NamedTuple):
     """
 
     marks: object
-    """The value of Script.marks() at the decision. If None, the decision is valid until the first update."""
+    """The value of Script.marks() when this was cached. A different value later means that the cache is stale.
+
+    If None, the cache stays valid until the first update.
+    """
     starts_new: bool
     version: tuple[Run, int] | None = None
     """The stored run and the step that the weights belong to."""
     may_be_of_run: bool = False
-    """Whether a new EMA would start although the weights may belong to a stored run."""
+    """Whether a new EMA would start although the model's weights may come from a checkpoint of a stored run."""
 
 
 class Resumer:
@@ -69,7 +75,8 @@ class Resumer:
         self._peeked: Peeked | None = None
         self.held: held.Held | None = None
         """A copy of the EMA in this job's memory. If it is set, reads return it instead of the daemon's values."""
-        # Warns about a read before the first update. It is deferred, as the script may have read only to load a state.
+        # Warns that a read before the first update may have returned the wrong values. The warning is deferred,
+        # because such a read can be harmless: `ema.ema.load_state_dict(...)` accesses the EMA only to overwrite it.
         self.read_warning = Deferred()
         self.undo = Undo(session)
 
@@ -97,15 +104,16 @@ class Resumer:
         fits = self._record.mismatch == "none" and not actions.is_shard_lost
         may_resolve_now = is_asked_for and fits and self._record.phase is Phase.PENDING
         if may_resolve_now and session.topology.has_other_nodes:
-            # Open the run now, so that the nodes need not wait for each other in their first update. That is safe,
-            # because nothing is replaced.
+            # Apply the resume decision now, so that the nodes need not wait for each other in their first update.
+            # This is safe: the script has asked to resume and the stored run fits the model, so no run is replaced.
             self._resolve()
 
     def before_step(self, optimizers: Sequence[Any]) -> None:
         """Called before an optimizer changes the weights, while the run is not open."""
         if self._record.phase is not Phase.DISPLACED or self._script.state is None:
             if self.read_warning and not self._script.has_stepped:
-                # The averaged module was filled before the resume decision and may be wrong, so mark it as stale.
+                # The script has read the averaged module (`ema.ema`) before it was decided which run to resume, so
+                # the module may have the wrong values. commit_values() makes the next read fetch them again.
                 self._session.commit_values()
             is_fresh = self._record.phase is Phase.FRESH
             self._script.before_step(optimizers, lambda: is_fresh or self.start_if_new() is not None)
@@ -121,13 +129,15 @@ class Resumer:
         """
         self.on_update()
         try:
-            # If the name had no stored run, there is nothing to decide, so the ranks need not wait for each other.
+            # together() is a collective. Skip it in Phase.FRESH, where no earlier run exists under this name, so
+            # the ranks need not agree on how to resume.
             if self._record.phase is not Phase.FRESH:
                 self._session.topology.together(self._pusher.trouble.check_stall, "reach its daemon")
             if self._record.phase is not Phase.OPEN or self.held is not None:
                 self._open_run()
             elif self._session.trainer is None or self._record.mismatch != "none":  # A registration was interrupted.
-                # Flush first, to reconnect. After an outage, the name may have another run until that is done.
+                # flush() reconnects if the connection to the daemon was lost. Until then, the daemon may have a
+                # different run under this name, and adapt() would modify that run instead of this job's.
                 self._reader.flush()
                 self._session.adapt()
             return True
@@ -139,7 +149,10 @@ class Resumer:
             return self._record.phase is Phase.OPEN and self._session.trainer is not None
 
     def keep_changes(self, is_update: bool = False) -> None:
-        """Makes the job's changes to the stored run permanent. Called at its first update, edit or score."""
+        """Makes the job's changes to the stored run permanent. Otherwise the daemon undoes them when the job ends.
+
+        Called when the job first updates the EMA, edits its values, or records an evaluation score for it.
+        """
         self._use.is_trained |= is_update
         self.undo.cancel(is_update)
 
@@ -147,12 +160,16 @@ class Resumer:
         """Opens the run without waiting for an update. `cause` is "edited" or "scored", and is used in a warning."""
         self.keep_changes()
         if self._record.phase is not Phase.OPEN:
-            # Do not warn in a Lightning or Transformers callback. Those frameworks validate right after a resume.
+            # With a `cause`, the user is warned if a mere edit or score rolls back or replaces the stored run. Omit it
+            # if the job is training. That includes Lightning and Transformers, which validate right after a resume.
             is_training = self._script.is_updated or self._inquiry.opening.is_callback
             self._open_run("" if is_training else cause)
 
     def before_score(self) -> None:
-        """Makes the resume decision before a score, unless a script without an optimizer just scores the stored run."""
+        """Opens the run before an evaluation score is recorded, so that the score goes to the run that was evaluated.
+
+        A script that has no optimizer and evaluates the stored run as it is does not need to open the run.
+        """
         is_chosen = self.peek() or (self._peeked is not None and self._peeked.version is not None)
         phase = self._record.phase
         is_training = phase is Phase.PENDING and self._session.has_optimizer
@@ -161,7 +178,10 @@ class Resumer:
             self.settle("scored")
 
     def show(self) -> None:
-        """Publishes a loaded state to other processes. The daemon undoes this if the job ends without an update."""
+        """Sends a state that the script has loaded to the daemon, so that other processes can read it.
+
+        The daemon restores the previous run if the job ends without updating, editing or scoring the EMA.
+        """
         session, plan = self._session, self._session.topology.plan
         is_loaded = session.is_open and (self.held is not None or self._script.state is not None)
         is_unpublished = is_loaded and self._record.phase not in (Phase.OPEN, Phase.DISPLACED)
@@ -200,7 +220,10 @@ class Resumer:
         return replace(state, placement=record_of(self._session.source.placement))
 
     def prepare_read(self, occasion: Occasion = "peek") -> bool:
-        """Chooses the source of the next read. Returns True if it is the initial weights of a new run."""
+        """Chooses which values the next read of the EMA returns, and sets `self.held` if they are an in-memory copy.
+
+        Returns True if a new run would start, in which case the read returns that run's initial weights.
+        """
         if self._reader.is_interrupting():
             return False
         if not self._session.is_open:  # A closed EMA makes no further decisions.
@@ -222,7 +245,10 @@ class Resumer:
         return starts_new
 
     def warn_if_raw(self) -> None:
-        """Defers a warning that a read gets the model's raw weights, which could be mistaken for the stored EMA."""
+        """Warns if a read returns the model's unaveraged weights although the user may expect the stored EMA.
+
+        The warning is deferred, and is canceled if the script goes on to load a state.
+        """
         is_waiting = self._record.phase is Phase.PENDING and not self._script.has_stepped
         if not (is_waiting and self._session.topology.is_first):
             return
@@ -230,7 +256,10 @@ class Resumer:
             self.read_warning.defer(f"'{self._session.name}': {messages.RAW}", ResumeWarning)
 
     def peek(self, occasion: Occasion = "peek") -> bool:
-        """Like prepare_read(), but does not copy a stored version into this process."""
+        """Chooses which values a read of the EMA would return, without fetching them from the daemon.
+
+        Returns True if a new run would start, as prepare_read() does.
+        """
         topology, script = self._session.topology, self._script
         if script.state is not None and self._record.is_undecided:
             self._take(script.state)
@@ -242,10 +271,10 @@ class Resumer:
         return self._record.phase is Phase.PENDING and self._peek_at_stored_run(occasion)
 
     def peek_count(self) -> None:
-        """Brings the update count up to date for a read.
+        """Sets the update count to that of the step from which the job would resume. Call it before the count is read.
 
-        Only a single-process job compares its weights with the stored run here. With several ranks that is a
-        collective, and one rank may be reading the count alone.
+        A single-process job finds that step by comparing its weights with the stored run. With several ranks, the
+        comparison is a collective and would hang if only one rank reads the count, so the step is predicted instead.
         """
         script, opening = self._script, self._inquiry.opening
         has_own_count = script.state is not None or script.assigned is not None or script.is_updated or opening.is_asked
@@ -262,15 +291,18 @@ class Resumer:
         return script.first_view() if starts_new and script.is_loaded_late() else script.start_view
 
     def start_if_new(self) -> Tensors | None:
-        """Returns the initial values of a new run if this rank knows by itself that one will start, or else None."""
+        """Returns the initial values of a new run, if this rank can tell without a collective that one will start.
+
+        Returns {} if the initial values are the model's current weights, and None if a new run is not certain.
+        """
         if self._record.phase is not Phase.PENDING or self._script.state is not None:
             return None
         return (self.start() or {}) if self._surely_starts_new() else None
 
     def warn_if_stored_run(self, step: int) -> None:
-        """Warns if a saved file or a score at `step` may belong to a stored run that is not this job's.
+        """Warns if the EMA that is being saved or scored at `step` may be a stored run that this job will not resume.
 
-        This can happen because a single rank may save or score before the ranks have made the resume decision.
+        This can happen when one rank saves or scores on its own, before the ranks have decided together how to resume.
         """
         is_chosen = self._inquiry.opening.is_asked and self._inquiry.first.updates
         needs_no_warning = (
@@ -287,7 +319,11 @@ class Resumer:
             warn(f"'{self._session.name}': {messages.READ}", ResumeWarning)
 
     def give_back(self) -> None:
-        """Frees the run's name for other jobs. A job that reads a loaded state before any update may just evaluate."""
+        """Unregisters from the daemon, so that another job can train under the run's name.
+
+        Called when the script reads an in-memory copy of the EMA. If the job has made no update yet, it may be an
+        evaluation script, which should not block the name.
+        """
         session = self._session
         is_waiting = self._record.phase in (Phase.PENDING, Phase.LOADED) and not session.has_updated.is_set()
         may_release = is_waiting and self._has_run() and not (session.is_unnamed or self._reader.is_interrupting())
@@ -297,12 +333,16 @@ class Resumer:
     # ---- loads and edits ----
 
     def load(self, state: Incoming) -> None:
-        """Accepts a loaded state. If it has no update count, it is not applied yet, as the script may still set one."""
+        """Takes a state that the script has loaded into the EMA.
+
+        Before the resume decision, a state without an update count is only set aside, because the script may assign
+        the count next, as in `ema.updates = checkpoint["updates"]`.
+        """
         script, phase = self._script, self._record.phase
         self.read_warning.cancel()
         may_reuse_memory = self._session.topology.is_alone and not (script.has_stepped or state.is_copy)
         spare = script.start if may_reuse_memory else None
-        # Free the copy of the initial weights, because the resume needs the memory.
+        # The loaded state supersedes the copy of the initial weights. Free that copy, as loading needs the memory.
         script.start = script.start_view = None
         if spare is not None:
             state, spare = held.copied_into(spare, state), None
@@ -403,9 +443,9 @@ class Resumer:
             self._session.commit(phase=Phase.DISPLACED)
 
     def _hold_displaced(self) -> None:
-        """Makes reads return the EMA as it was when it lost its name.
+        """Makes reads return the values that this EMA had when another EMA in this process took over its run name.
 
-        An EMA that had no values yet starts a new run.
+        If this EMA had no values yet, it starts a new run under a different name instead.
         """
         if (state := self._script.state) is None:
             self.take_new_name()
@@ -421,7 +461,10 @@ class Resumer:
             self._script.state = None
 
     def reclaim(self, state: Incoming | None) -> None:
-        """Registers again after another EMA's constructor has failed. If it changed the run, restores `state`."""
+        """Registers with the daemon again after another EMA tried to take the run's name and failed in its constructor.
+
+        If that constructor has changed the stored run, restores `state`, which holds this EMA's earlier values.
+        """
         if not self._actions.reclaim() and state is not None:
             self._resolve_with(state)
         self._pusher.prepare()
@@ -443,7 +486,8 @@ class Resumer:
         self.announce()
 
     def _leave_name(self) -> None:
-        # Ctrl-C may have interrupted leave_name() after it cleared has_name, but before it closed the trainer.
+        # Check the trainer too. Session.leave_name() clears has_name and then closes the trainer, so a Ctrl-C in
+        # between leaves the job registered with has_name=False.
         is_registered = self._session.has_name or self._session.trainer is not None
         if is_registered and self._session.is_open:
             self._session.keep_run_open()
@@ -455,9 +499,12 @@ class Resumer:
     def _named(self, waits: bool) -> contextlib.AbstractContextManager[bool]:
         def join() -> None:
             state = self._script.state
-            self._script.state = state and replace(state, is_own=False)  # The name may refer to another run by now.
+            # While the name was released, another job may have replaced the run. So a state that was read from the
+            # daemon earlier can no longer be assumed to belong to the current run.
+            self._script.state = state and replace(state, is_own=False)
             self._actions.is_created = False
-            # Set this first. Otherwise, after Ctrl-C, the job would mistake its own registration for another job's.
+            # Set has_name before registering. Otherwise, a Ctrl-C just after registering would leave it False, and
+            # the next attempt would mistake this job's registration for another job's.
             self._session.has_name = True
             try:
                 self._actions.join("adapt" if self._session.options.resume == "adapt" else "auto")
@@ -468,7 +515,7 @@ class Resumer:
         return names.taking_again(self._session, waits, self._leave_name, join)
 
     def _take_name_again(self) -> None:
-        """Takes the run's name back. A read may have released it on the assumption that the job only evaluates."""
+        """Registers under the run's name again if give_back() released it when the script read a stored version."""
         if self._peeked is not None and self._peeked.version is not None:
             with contextlib.suppress(Error), self._named(waits=False):
                 self._forget_read()
@@ -497,7 +544,8 @@ class Resumer:
         has_version = self._peeked is not None and self._peeked.version is not None
         keeps_decision = occasion == "use" and has_version
         if self._peeked is not None and keeps_decision:
-            # Pin this decision until the first update. A swap writes the weights, which would look like a new load.
+            # Keep this choice until the first update. Swapping the EMA into the model overwrites the model's weights,
+            # which would otherwise look like a checkpoint load and trigger a new decision.
             self._peeked = self._peeked._replace(marks=None)
         return self._peeked is not None and self._peeked.starts_new
 
@@ -513,7 +561,9 @@ class Resumer:
         if version is not None:
             self._script.earlier = runs.fingerprint_of(self._session, self._script.rewritten_weights())
         self._forget_read()
-        self._wait(facts, decision)  # Set the update count first, in case Ctrl-C strikes before _peeked is set.
+        # _wait() sets the EMA's update count. Call it before caching the decision in `_peeked`. Otherwise, a Ctrl-C
+        # in between would leave a cached decision, and later reads would reuse it with the old count.
+        self._wait(facts, decision)
         starts_new = decision.action in (Action.WAIT_NEW, Action.START_NEW)
         self._peeked = Peeked(marks, starts_new, version, decision.may_be_of_run)
         self.announce()
@@ -523,8 +573,8 @@ class Resumer:
         self._actions.rejoin_if_lost()
         facts = self._inquiry.facts(occasion, self._script, self._inquiry.observe_job(self._script), state)[0]
         decision = self._inquiry.decide(facts)
-        # The run cannot be compared until it has the model's dtypes and sharding. For an unsharded model, open() has
-        # already converted it.
+        # ADAPT means that the stored run has other dtypes or another sharding than the model. The two cannot be
+        # compared like that, so convert the run and decide again. For an unsharded model, open() has already done so.
         if decision.action is Action.ADAPT and self._session.has_name:
             with self.undo.holding():
                 self.undo.begin(is_provisional=True)
@@ -545,7 +595,7 @@ class Resumer:
         return self._inquiry.surely_starts_new(self._script) if self._peeked is None else self._peeked.starts_new
 
     def _has_run(self) -> bool:
-        """Whether the name has a stored run that applying a loaded state could damage."""
+        """Whether the daemon may have a run under this name that would be overwritten by sending it a loaded state."""
         record = self._record
         stored = record.count.updates if record.phase is Phase.OPEN else self._inquiry.opening.current.step
         is_unknown = record.mismatch in ("layout", "tensors") or self._actions.is_shard_lost
@@ -556,7 +606,7 @@ class Resumer:
         self._forget_read()
 
     def _replace_values(self, state: Incoming) -> None:
-        """Loads a state that has no update count, and keeps the EMA's current count."""
+        """Loads the values of a state that has no update count. The EMA's own update count stays unchanged."""
         before = self._script.state or replace(self._reader.incoming(), is_own=True)
         if before.is_own:
             self._take(replace(before, profiles={**before.profiles, **state.profiles}, is_copy=state.is_copy))
@@ -567,7 +617,11 @@ class Resumer:
         return self._reader.incoming().profiles
 
     def _take(self, state: Incoming) -> None:
-        """Keeps a loaded state in memory, or applies it at once if no stored run is at risk or is_import() holds."""
+        """Keeps a loaded state in memory until the next update, so that loading alone does not overwrite a stored run.
+
+        The state is sent to the daemon at once in two cases: there is no stored run to overwrite, or the job's first
+        load imports an unrelated state that was saved under another name (see is_import()).
+        """
         session, header = self._session, state.header
         takes_assigned_count = state.updates is None and self._record.is_undecided and self._script.assigned is not None
         if takes_assigned_count:
@@ -575,7 +629,8 @@ class Resumer:
         if header is not None:
             self._pusher.every.load(header.every)
             self._pusher.limit_every()
-        # Only a job's first load may replace the run at once. An evaluation loop may load checkpoints of any run.
+        # Only the job's first load can count as an import, which replaces the stored run at once. Later loads may
+        # come from a loop that evaluates checkpoints of other runs, and must leave the stored run alone.
         is_first = self._record.phase is Phase.PENDING and not (self._use.is_loaded or self.undo.is_due)
         may_import = is_first and session.has_name and header is not None and header.name not in ("", session.name)
         is_final = not self._has_run()
@@ -588,7 +643,7 @@ class Resumer:
         session, before = self._session, self._script
         before.forget_trial()
         earlier = runs.fingerprint_of(session, before.rewritten_weights())
-        if state.updates is None:  # Infer the count from the model's weights.
+        if state.updates is None:  # Infer the update count by matching the model's weights to a stored step.
             script, count = before, Count(self._preview("use", state)[1].updates)
         else:
             script, count = Script(session), Count(state.updates) if state.header is None else state.header.count
@@ -600,8 +655,8 @@ class Resumer:
         script.state, script.earlier, script.start, script.start_view = copy.state, earlier, None, None
         self._script, self._peeked, self._use.is_loaded = script, None, True
         session.commit(count=count, phase=Phase.LOADED)
-        # Fetch missing profiles or full-precision values from the daemon now. That is a collective, and a later read
-        # may happen on one rank only.
+        # If the state lacks profiles or was rounded to 16 bits, the daemon may have better values. Fetching them is a
+        # collective, so do it now, while all ranks are here. A later read may happen on one rank only.
         completes_now = is_lacking or (is_narrow and not session.topology.is_alone)
         if completes_now:
             self._complete(copy)
@@ -622,7 +677,8 @@ class Resumer:
         self.held = copy
         self._session.commit_values()
         if copy is None or not copy.is_within_reach(self._session, self._record.phase is Phase.LOADED):
-            # Some processes cannot map the in-memory copy, so the daemon has to serve these values.
+            # There is no in-memory copy that all ranks can read, for example because some are on other hosts. Open
+            # the run, so that they can read the values from the daemon.
             self._open_run(is_provisional=True)
         else:
             self.announce()
@@ -673,7 +729,11 @@ class Resumer:
             raise
 
     def _resolve(self, cause: str = "", is_provisional: bool = False) -> None:
-        """Makes the resume decision and applies it. It decides again after each action that only prepares the run."""
+        """Decides whether to continue, roll back or replace the stored run, and applies that decision.
+
+        Some actions are only a first step, such as restoring an archived run or converting a run's dtypes. After each
+        of those, the decision is made again.
+        """
         session, script, state = self._session, self._script, self._script.state
         # On a retry after Ctrl-C, the first attempt may already have opened the run.
         if self._record.phase is Phase.OPEN and state is None:
@@ -710,7 +770,11 @@ class Resumer:
             warn_if_kept(session.name, session.profiles().values(), decision.updates)
 
     def _conclude(self, facts: Facts, decision: Decision, state: Incoming | None, weights: Tensors) -> list[str]:
-        """Opens the run. Then applies any update count that the script has assigned, and adds the missed updates."""
+        """Applies the final decision, which opens the run, and then corrects the update count.
+
+        The count is set to the value that the script has assigned, if any. It is then increased by the number of
+        updates that were skipped because earlier attempts to open the run failed.
+        """
         session, script, generation = self._session, self._script, self._record.generation
         assigned = script.assigned if state is None and script.assigned != decision.updates else None
 
@@ -742,7 +806,8 @@ class Resumer:
                 self._session.name, facts, decision, cause, lambda: self._actions.archived_run(facts)
             )
             was_right = decision.reason is Reason.NEWEST_WEIGHTS and decision.updates == stored_step
-            # The job went on to train a new EMA, so its early reads were right to return the model's raw weights.
+            # `read_warning` may say that a read returned the model's weights instead of the stored EMA. If the job
+            # has gone on to train a new EMA, those were the right values, and the warning is unnecessary.
             is_new_training = decision.may_be_of_run and self._session.has_updated.is_set()
             is_redundant = was_right or is_new_training or (has_warned and messages.of_read(facts, decision))
             if is_redundant:

@@ -13,7 +13,7 @@ from ._warn import ModelWarning, warn
 
 # The schedules that drop buffers by default. Keep this in sync with proto/schedule/schedule_table.c.
 _WITHOUT_BUFFERS = ("tf", "torch-ema", "diffusers", "torchtitan")
-# The default reason in the warning, for EMAs that store none, such as those from older releases.
+# The explanation that warn_lacking() gives if none was stored with the EMA, as with EMAs from older releases.
 _WHY = "they are not averaged; ema.save() in the training script writes them, too"
 
 
@@ -23,10 +23,14 @@ def drops_buffers(specification: str) -> bool:
 
 
 def lacks_of(metadata: Mapping[str, str], show: Callable[[], Mapping[str, Any]]) -> list[dict[str, Any]]:
-    """Returns the state_dict entries that an EMA lacks, in the format of the ``emad.lacks`` attribute.
+    """Summarizes the entries of the model's state_dict that an EMA lacks.
 
-    They were either never sent to the daemon, or are dropped by the schedule. `metadata` is a view's safetensors
-    metadata. `show` makes the daemon load the run, so it is called only if necessary.
+    An entry is lacking if it was never sent to the daemon, or if the schedule drops it. The result has at most one dict
+    for each of these causes, such as {"count": 3, "first": "bn.running_mean", "why": "..."}.
+
+    Args:
+        metadata: The safetensors metadata that was read along with the EMA's tensors.
+        show: Returns the result of Client.show(). It makes the daemon load the run, so it is called only if necessary.
     """
     found = [json.loads(metadata.get("emad.attributes") or "{}").get(LACKS)]
     specification = ";".join(filter(None, (metadata.get("emad.schedule"), metadata.get("emad.rules"))))

@@ -22,7 +22,9 @@ LENGTHS = {"posthoc-short": 0.05, "posthoc-long": 0.1}
 _NOTABLE_BYTES = 2**20  # for snapshots this large, report_cost() logs a warning instead of info
 _SNAPSHOTS = 20  # the snapshot count that `emactl tune` recommends; disk estimates assume it
 _CHECKPOINT_KEEP = 2  # the default of checkpoint-keep=, for a daemon that does not report it
-_OTHER_SCORED = 7  # evaluated versions kept besides the best: EVALUATED_COUNT_MAX + FORMER_BEST_COUNT_MAX
+# How many evaluated versions of the EMA the daemon keeps in addition to the best-scoring ones. This is
+# EVALUATED_COUNT_MAX + FORMER_BEST_COUNT_MAX in daemon/core/model/scores.h.
+_OTHER_SCORED = 7
 
 
 def check_interval(posthoc: int | None) -> int | None:
@@ -35,7 +37,11 @@ def check_interval(posthoc: int | None) -> int | None:
 
 
 def profiles(interval: int | None, main_schedule: str) -> dict[str, str]:
-    """Returns the extra EMAs' schedules by name. They inherit the main EMA's copy, freeze and drop rules."""
+    """Returns the schedules of the two extra EMAs that posthoc= keeps, by name, or {} if `interval` is None.
+
+    They inherit the main EMA's per-tensor rules, such as "drop=head.*", but not its per-tensor decays:
+    "average@0.99=lora_*" becomes "average=lora_*".
+    """
     if interval is None:
         return {}
     rules = "".join(

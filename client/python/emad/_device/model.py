@@ -16,9 +16,10 @@ from .launches import Launches
 from .passing import Passing
 from .snapshot import Gathered
 
-# Weights up to _FULL_BYTES_MAX get a full copy on the GPU. Larger ones are copied in pieces through a GPU buffer of
-# _PASSING_BYTES. With `optimizer=`, emad promises to use at most 128 MiB of GPU memory. Both sizes leave headroom for
-# the allocator's rounding, and for PyTorch's temporary copy of a non-contiguous piece.
+# If the user passes `optimizer=`, emad promises to use at most 128 MiB of GPU memory. A device's weights then get a
+# full copy on the GPU only if they total at most _FULL_BYTES_MAX. Otherwise they go to the CPU in pieces, through a GPU
+# buffer of _PASSING_BYTES. Both sizes are below 128 MiB to leave room for the allocator's rounding, and for PyTorch's
+# temporary copy of a non-contiguous piece.
 _FULL_BYTES_MAX = 120 << 20
 _PASSING_BYTES = 80 << 20
 _FREE_PART = 8  # By default, a full copy of the weights may use at most 1/8 of the free GPU memory.
@@ -94,7 +95,9 @@ class Snapshot:
 
     def is_whole(self) -> bool:
         """Returns whether the tensors were left unchanged until the fence. Call it after the copy has finished."""
-        # Read _is_fenced last. Otherwise a legal write just after fence() would be taken for a write during the copy.
+        # This runs on the background thread, so check the tensors before reading _is_fenced. In the other order, the
+        # training thread could call fence() and step the optimizer between the two reads, and that legal write would be
+        # mistaken for a write during the copy.
         has_changed = self._watched.has_changed()
         return not (self._was_changed if self._is_fenced else has_changed)
 

@@ -37,7 +37,7 @@ class CopyStream:
             _log_one_queue()
         self.piece_bytes = piece_bytes_for(byte_count)
         self._counter = device_bytes(device, 1)
-        self._run_bytes = 0  # The bytes copied since the stream's last kernel.
+        self._run_bytes = 0  # The bytes copied since a kernel last ran on this stream. download() explains why.
 
     def download(self, target: torch.Tensor, value: torch.Tensor, launches: Launches) -> None:
         """Starts a copy to the CPU. This stream must be the current one."""
@@ -54,7 +54,10 @@ class CopyStream:
             launches.add(1)
 
     def on_kernel(self) -> None:
-        """Records that a kernel precedes this stream's next copy, so other streams get a turn on the copy engine."""
+        """Records that a kernel will run before this stream's next copy.
+
+        Other streams' copies can run at that point, so download() can restart its count of bytes copied without a gap.
+        """
         self._run_bytes = 0
 
 
@@ -63,7 +66,8 @@ def _log_one_queue() -> None:
     """Warns once that CUDA_DEVICE_MAX_CONNECTIONS=1 keeps the copy from overlapping with training.
 
     With one work queue, a GPU starts the kernels of all streams in launch order (CUDA Programming Guide, "CUDA
-    Environment Variables"). The forward pass then waits for the kernels between the pieces, which wait for the copy.
+    Environment Variables"). CopyStream launches a tiny kernel between pieces, and each of these waits for the piece
+    before it. The next forward pass is queued behind all of them, so it waits for nearly the whole copy.
     """
     _log.warning(
         "with CUDA_DEVICE_MAX_CONNECTIONS=1 all streams share one work queue, so the step after an update may wait for "
@@ -93,7 +97,9 @@ class Gather:
         # Each contiguous range to download is [offset in the staging buffer, offset in the GPU buffer, byte count].
         self._ranges: list[list[int]] = []
         groups: dict[tuple[str, torch.dtype, bool], list[int]] = {}
-        end = 0  # The staging buffer has the widest dtypes first, so packing without gaps keeps every tensor aligned.
+        # The next free offset in the GPU buffer. No padding is needed to align the tensors, because `indices` is in the
+        # staging buffer's order, which puts the dtypes with the largest elements first.
+        end = 0
         for index in indices:
             source, offset = sources[index], layout.offsets[index]
             if self._ranges and sum(self._ranges[-1][::2]) == offset:

@@ -47,7 +47,10 @@ class ShadowStyle:
 
     prepare: Callable[[torch.nn.Module], torch.nn.Module] = lambda module: module
     keeps_buffers: bool = True
-    """Whether the EMA keeps a user's write that changes only the copy's buffers, or the next update discards it."""
+    """What happens if the user writes to the copy's buffers but not to its parameters.
+
+    If True, the written values become part of the EMA. If False, the next update discards them.
+    """
     takes_passing: bool = False
     """Whether non-persistent buffers are copied from the model at each read."""
     device: torch.device | None = None
@@ -72,7 +75,9 @@ class ShadowModel:
         self.mirror = Mirror()
         self.wake, self.fence, self._modes = wake, pusher.fence, modes
         self._generation = -1
-        self._watched: list[Place] = []  # Model tensors whose changes make the copy's unaveraged values stale.
+        # Tensors that are not averaged are copied from the trained model into the shadow model. If one of the trained
+        # model's tensors in this list changes, they must be copied again.
+        self._watched: list[Place] = []
         self._marks = marks_of(self._watched)
         self._device, self._dtype = style.device, None
 
@@ -115,9 +120,11 @@ class ShadowModel:
             self.mirror.module.to(device=device, dtype=dtype)
 
     def temporary(self) -> torch.nn.Module | None:
-        """Returns a temporary CPU copy for saving or loading a state, if the weights are on a GPU or in flat shards.
+        """Returns a temporary module with the EMA's values, for saving or loading a state_dict.
 
-        Returns None if the permanent copy should be used instead.
+        One is made if each rank holds only a slice of a flattened parameter, as with FSDP. One is also made, on the
+        CPU, if the model is on a GPU and the shadow model does not exist yet. Otherwise this returns None, and the
+        caller should use the shadow model.
         """
         source = self._source
         if source.is_flat:
@@ -134,7 +141,8 @@ class ShadowModel:
     def refresh(self) -> torch.nn.Module:
         """Refreshes and returns the shadow model.
 
-        If the user has replaced its layers, as with fuse(), it is returned unchanged until the next update.
+        If the user has replaced layers of the shadow model, such as by fusing Conv and BatchNorm layers, it is not
+        refreshed until the EMA has been updated again.
         """
         mirror, is_pending = self.mirror, self._session.record.is_undecided
         with mirror.at_work():
@@ -180,8 +188,8 @@ class ShadowModel:
     def on_use(self) -> None:
         """Called when the shadow model is used without a refresh.
 
-        If the script has overwritten all its parameters before the first update, it has loaded a checkpoint and may
-        only be evaluating. The run's name is then released, so that a training job can use it.
+        A script that overwrites all parameters of the shadow model before the first update has loaded a checkpoint, and
+        may only be evaluating. The job then gives up its claim on the run's name, so that a training job can use it.
         """
         session = self._session
         may_release_name = session.record.phase is Phase.PENDING and session.has_name
@@ -193,7 +201,8 @@ class ShadowModel:
     def sync(self, is_update: bool = False) -> None:
         """Updates the EMA with whatever the user has written into the averaged copy.
 
-        `is_update` means that an update follows, which may overwrite the buffers anyway.
+        Pass `is_update=True` if an EMA update follows. Writes that changed only buffers are then ignored, unless
+        ShadowStyle.keeps_buffers is set.
         """
         if self.mirror.is_read and not self._reader.is_interrupting():
             self._take_written(self._style.keeps_buffers or not is_update)
@@ -231,7 +240,7 @@ class ShadowModel:
         if not isinstance(module, torch.nn.Module):
             raise refusal(module, "the averaged module", "a torch.nn.Module")
         if module is self.mirror.module:
-            return  # The next update picks up any values that were written into it.
+            return  # This is the shadow model already. Values written into it reach the EMA at the next update.
         source = self._source
         own = {canonical_name(place.name): place.raw() for place in Places(module).all}
         for place in source.places:
@@ -269,7 +278,11 @@ class ShadowModel:
         self._marks = marks_of(self._watched)
 
     def _beyond_switches(self, written: list[Place]) -> list[Place]:
-        """Returns `written` without the tensors that only train() or eval() has changed, as by a LoRA merge."""
+        """Filters `written`, the shadow model's changed tensors, down to those that the user has written to.
+
+        A call to train() or eval() can change tensors too. For example, a LoRA layer may merge its adapter into its
+        weight in eval(). Such changes must not become part of the EMA.
+        """
         module = self.mirror.module
         may_be_by_layers = written and self._modes.may_write
         if not may_be_by_layers or module is None:
@@ -290,7 +303,11 @@ class ShadowModel:
         return others
 
     def _as_trained(self, module: torch.nn.Module | None) -> contextlib.AbstractContextManager[None]:
-        """Puts the module's layers into their training-time modes, so that its weights are unmerged like the EMA's."""
+        """Returns a context manager that puts each layer in the mode (train or eval) that it had during training.
+
+        Some layers, such as LoRA layers, merge an adapter into their weight in eval(). The EMA is of the weights as
+        they were during training, so the module's weights must be in that form to be copied to or from the EMA.
+        """
         return self._modes.of(module, self._session.record.count.updates).training()
 
     def _read(self, consume: Callable[[Tensors], None]) -> None:
@@ -312,8 +329,8 @@ class ShadowModel:
     def _values(self, written: list[Place]) -> Tensors:
         """Returns the EMA with the user's writes applied.
 
-        If a tensor in the shadow model equals the daemon's after rounding, the daemon's is used. That way the EMA of a
-        bfloat16 model keeps its float32 precision.
+        The shadow model may be in bfloat16 while the daemon keeps the EMA in float32. To preserve that precision, the
+        daemon's value is used for each tensor that was not written to and differs from that value only by rounding.
         """
         mirror, source = self.mirror, self._source
         is_whole = self.is_current and not mirror.is_converted() and not mirror.is_other()

@@ -1,4 +1,4 @@
-"""A Trainer subclass with the low-level calls that the engine needs and that the public class does not offer."""
+"""Extends the public Trainer class with low-level calls for Engine, which implements the EMA classes of emad.torch."""
 
 from __future__ import annotations
 
@@ -48,7 +48,11 @@ class Recognition(NamedTuple):
 
 
 def shared_step(one: str, other: str, step: int) -> int | None:
-    """Returns the last step up to `step` that two branch histories have in common, or None."""
+    """Returns the last step, at most `step`, that two lineages have in common, or None if there is none.
+
+    A lineage is a string that records where a run's history has forked, as it does at a rollback. See "Branches" in
+    PROTOCOL.md.
+    """
     found = int(
         _library.load().emad_lineage_shared(_library.text(one, "lineage"), _library.text(other, "lineage"), step)
     )
@@ -56,15 +60,18 @@ def shared_step(one: str, other: str, step: int) -> int | None:
 
 
 class EngineTrainer(Trainer):
-    """One registration of an engine's model with the daemon."""
+    """Sends a model's weights to the daemon for an Engine, which creates a new one each time it registers the model."""
 
     def __init__(
         self, client: Client, model: str, tensors: Mapping[str, Any], lineage: str | None = None, **options: Any
     ) -> None:
-        """`lineage` is the branch history of the saved EMA that the caller will load next, or "" if it is unknown."""
+        """Pass `lineage` if a saved EMA will be loaded next, and otherwise None.
+
+        It is the history that was saved with that EMA (see shared_step()), or "" if none was saved.
+        """
         self._lineage = lineage
         super().__init__(client, model, tensors, **options)
-        self._link.remember(self)  # Like Client.trainer, let the client track this trainer.
+        self._link.remember(self)  # Have the client close this trainer when the client itself is closed.
 
     @property
     def sources(self) -> list[Source]:
@@ -120,7 +127,7 @@ class EngineTrainer(Trainer):
         self._alive.append(thing)
 
     def enclosing(self, enclosure: Enclosure | None) -> contextlib.AbstractContextManager[None]:
-        """Attaches the loss, metadata and weight in `enclosure` to the push that is made inside the with block."""
+        """Sends `enclosure`, which holds extra data such as the loss, with the push made inside the with block."""
         return self._enclosing(self._open_handle(), enclosure)
 
     def report_memory(self, text: str) -> None:
@@ -133,7 +140,10 @@ class EngineTrainer(Trainer):
         return self._fence_before_steps(copier)
 
     def join_ballot(self, ballot: int) -> None:
-        """Notifies the daemon that other nodes have shards of this EMA."""
+        """Notifies the daemon that other nodes have shards of this EMA.
+
+        The daemon then keeps its previous version of the EMA too, so that all nodes can roll back if one of them fails.
+        """
         self._join_ballot(ballot)
 
     def waits_for(self) -> str:
@@ -141,9 +151,11 @@ class EngineTrainer(Trainer):
         return str(self._client.show(self.model)["waits_for"] or "")
 
     def continue_job(self, has_updated: threading.Event, missed: Missed) -> None:
-        """Attaches the state that must survive when the job registers again with a new trainer.
+        """Gives this trainer the state that all of a job's trainers share, since each registration creates a new one.
 
-        close() marks the run as finished only if `has_updated` is set.
+        Args:
+            has_updated: Set once the job has updated the EMA. Only then does close() mark the run as finished.
+            missed: Counts the job's updates that were not averaged.
         """
         self._ending.has_updated, self._ending.missed = has_updated, missed
 
@@ -162,7 +174,11 @@ class EngineTrainer(Trainer):
             self._background.settle()
 
     def omit(self, step: int, is_refused: bool = False) -> None:
-        """Records that an update was skipped. With `is_refused` it counts as refused, and the caller reports why."""
+        """Records that the weights of `step` were due to be sent to the daemon, but were not.
+
+        With `is_refused`, the update is counted as if the daemon had refused it. No warning is issued for it, so the
+        caller must tell the user why.
+        """
         with self._lock:
             if is_refused:
                 self._library.emad_push_refuse(self._handle, step)
@@ -171,7 +187,10 @@ class EngineTrainer(Trainer):
                 self._library.emad_push_omit(self._handle, step)
 
     def pass_over(self, step: int) -> None:
-        """Records an update that `every=` skips, so that evaluators still learn the final step of training."""
+        """Records an update that `every=` skips, without sending anything to the daemon.
+
+        If training ends at this step, close() reports it, so that an evaluator does not wait for this step's EMA.
+        """
         with self._lock:
             self._library.emad_push_pass(self._handle, step)
 
@@ -187,9 +206,9 @@ class EngineTrainer(Trainer):
             self.flush()
 
     def moved(self, tensors: Sequence[Any], may_keep: bool) -> list[int]:
-        """Returns the indices of the tensors whose memory has changed since the last push.
+        """Returns the indices of the tensors whose address must be looked up again, as after model.to().
 
-        `may_keep` allows keeping references to the tensors until the next push.
+        With `may_keep`, the trainer may hold references to the tensors until the next push, to speed up the next call.
         """
         return self._reading.moved(tensors, may_keep)
 
@@ -198,7 +217,7 @@ class EngineTrainer(Trainer):
         self._reading.take(tensors, indices, keeps=False)
 
     def release(self, index: int) -> None:
-        """Drops the reference to a tensor's memory."""
+        """Drops the trainer's reference to the memory of the tensor at `index`, so that the memory can be freed."""
         self._reading.forget(index)
 
     def push_taken(self, step: int, tensors: Sequence[Any], enclosure: Enclosure | None, may_wait: bool) -> None:
@@ -212,7 +231,10 @@ class EngineTrainer(Trainer):
         self._tell_refusals()
 
     def warn_if_restarted(self) -> bool:
-        """Forwards the daemon's warnings. Returns whether it has lost the registration since the last call."""
+        """Warns and returns True if the daemon has lost this trainer's registration since the last call.
+
+        That happens when the daemon restarts. Any other new warnings from the daemon are issued too.
+        """
         return self._tell_restart()
 
     def reschedule(self, profiles: Mapping[str, str]) -> bool:

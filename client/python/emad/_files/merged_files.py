@@ -41,7 +41,11 @@ Progress = Callable[[int, int], object]
 
 
 def _steps_of(checkpoints: Sequence[Checkpoint]) -> list[int] | None:
-    """Returns each checkpoint's step, or None. It uses the first step key that all have, with differing values."""
+    """Returns the training step of each checkpoint, or None if the steps are unknown.
+
+    Several keys may hold the step, such as "global_step". The first key that every checkpoint has is used, but a key is
+    skipped if there are several checkpoints and it has the same value in all of them.
+    """
     for key in checkpoints[0].steps:
         steps = [_count_of(checkpoint.steps.get(key)) for checkpoint in checkpoints]
         is_informative = len(set(steps)) > 1 or len(steps) == 1
@@ -159,7 +163,8 @@ class Merge:
         for name, tensor in ours.items():
             found = other.tensors.get(name)
             if found is None:
-                other.select("")  # This raises a more specific error if the weights are quantized or sharded.
+                # Call select() only for its checks: it raises a clearer error if the weights are quantized or sharded.
+                other.select("")
                 raise ManifestError(
                     f"'{other.path}' has no tensor '{name}': {advice}. It has {other.parts_text()}, and "
                     f"'{newest.path}' has {newest.parts_text()}; key= (--key) takes one part"
@@ -193,8 +198,8 @@ class Merge:
     def _write_tensors(self, file: BinaryIO, targets: Iterable[Target]) -> None:
         """Writes the merged tensors in order, while worker threads compute the next few pieces."""
         thread_count = min(_THREADS_MAX, len(os.sched_getaffinity(0)))
-        # Allocating and freeing this raises M_MMAP_THRESHOLD (see mallopt(3)). Otherwise page faults take a third of
-        # the time.
+        # Allocate and free one large block. That increases malloc's M_MMAP_THRESHOLD (see mallopt(3)), so the pieces
+        # reuse heap memory instead of each mapping new pages. Otherwise page faults take a third of the merge's time.
         bytes(_HEAP_BYTES)
         with ThreadPoolExecutor(thread_count) as threads:
             started = (

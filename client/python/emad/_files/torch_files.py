@@ -31,7 +31,10 @@ def is_torch_name(path: Path) -> bool:
 
 
 def is_torch_checkpoint(path: Path) -> bool:
-    """Returns whether a path looks like a torch.save() file or a distributed checkpoint. Mirrors torch_merge_is()."""
+    """Returns whether a path looks like a torch.save() file or a distributed checkpoint.
+
+    Keep this in sync with torch_merge_is() in client/emactl/files/torch_merge.c.
+    """
     if os.path.isdir(path):
         return any(path.glob("*.distcp"))
     if not (os.path.isfile(path) and os.access(path, os.R_OK)):
@@ -43,7 +46,11 @@ def is_torch_checkpoint(path: Path) -> bool:
 
 @contextlib.contextmanager
 def written_as_called(path: str | bytes | os.PathLike[str]) -> Iterator[str]:
-    """Yields a path for a safetensors file. If `path` ends in .pt or similar, converts the file afterwards."""
+    """Yields the path to which the caller should write a safetensors file, so that the output ends up at `path`.
+
+    Usually that is `path` itself. If `path` ends in .pt or similar, it is a temporary file, which is converted to the
+    torch.save() format and saved as `path` when the with block ends.
+    """
     target = Path(os.fsdecode(path))
     if not is_torch_name(target):
         yield os.fsdecode(path)

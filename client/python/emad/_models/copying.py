@@ -37,7 +37,10 @@ def copy_module(module: torch.nn.Module, known: dict[int, Any]) -> torch.nn.Modu
 
 
 def copy_structure(module: torch.nn.Module, known: dict[int, Any]) -> torch.nn.Module:
-    """Like copy_module(), but leaves expanded tensors as they are, so `known` may share tensors with the original."""
+    """Like copy_module(), but does not give the results of Tensor.expand() memory of their own.
+
+    That step modifies the copy's tensors. Without it, `known` can safely put the original's own tensors into the copy.
+    """
     # Each layer has a dozen empty hook dicts, which would take most of deepcopy()'s time. Copy them directly.
     attributes = (one for inner in layers_in(module) for one in vars(inner).values())
     tables = (one for one in attributes if type(one) in (OrderedDict, set) and not one)

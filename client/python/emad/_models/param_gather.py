@@ -1,8 +1,9 @@
 """Detects stale parameters under Megatron's overlap_param_gather.
 
 After an optimizer step, a rank has updated only its own slice of the parameters. The next forward pass gathers the
-other slices, which are one step old until then. If the EMA is swapped in before that, validation uses up the pending
-all-gather. The stale slices are then restored, and training continues with them.
+other slices, which are one step old until then. If the EMA is swapped into the model before that, the first validation
+forward pass runs the all-gather instead. Swapping the training weights back restores the stale slices, and Megatron
+does not gather them a second time, so training continues with them.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ import torch
 from .._lacks import drops_buffers
 from .members import layers_in, named_buffers_in, named_parameters_in
 
-_RULES_MAX = 10  # A profile may have 16 rules. The rest are left for the user.
+_RULES_MAX = 10  # The daemon allows 16 rules per EMA profile. Generate at most 10, which leaves 6 for the user's own.
 _PATTERN_BYTES_MAX = 100
 
 
@@ -27,7 +27,9 @@ class Selection(NamedTuple):
 def copying(chosen: Collection[str], names: Collection[str]) -> Selection:
     """Returns rules that make the daemon copy exactly the chosen tensors instead of averaging them.
 
-    Glob patterns are preferred if a few of them suffice, because older daemons and stored runs do not know `@marked`.
+    If a few glob patterns suffice, the rules use those, as in "copy=*running_mean". Otherwise the chosen tensors are
+    flagged individually, and the only rule is "copy=@marked". Patterns are preferred because older daemons and older
+    stored runs do not support `@marked`.
 
     Args:
         chosen: The canonical names of the tensors to copy.

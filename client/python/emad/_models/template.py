@@ -20,8 +20,8 @@ from .loading import is_plain
 from .members import entries_in, layers_in
 from .modules import canonical_name
 
-# Tensors outside the state_dict are copied up to this size. Larger ones are shared with the model until the EMA module
-# is built.
+# A Template copies a tensor that is not in the state_dict only if it has at most this many bytes. It shares larger ones
+# with the model, and they are copied only when the EMA module is built from the template.
 _SMALL_BYTES = 1 << 16
 
 

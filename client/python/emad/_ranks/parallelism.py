@@ -40,7 +40,11 @@ def contradiction(record: str, placement: Placement) -> str:
 
 
 def renumbered(stored: Collection[str], here: Collection[str]) -> str:
-    """Returns a name that one collection has only with another layer or expert index, or "" if there is none."""
+    """Returns a tensor name that is in only one collection, while the other has that name with different numbers.
+
+    For example, it returns "layers.2.weight" if one collection has layers 0 to 2, and the other only layers 0 and 1.
+    Returns "" if there is no such name.
+    """
 
     def pattern(name: str) -> str:
         return re.sub(r"\b\d+\b", "0", name)

@@ -6,7 +6,8 @@
     decision    chooses an action, with pure functions
     actions     applies the action, which messages.py reports to the user
 
-A loaded state does not change the stored run until the job's next update, edit or score. loading.py checks it, and
-held.py serves the job's reads meanwhile. If the run must change earlier, undo.py has the daemon revert the change
-unless an update follows. names.py waits for a run name that another job is using.
+Loading an EMA state does not change the run in the daemon until the job updates the EMA, edits its values or reports an
+evaluation score. loading.py validates the state, and held.py answers the job's reads from it in the meantime. Sometimes
+the run must change earlier, as for flush(). undo.py then has the daemon revert the change if the job ends without doing
+any of those three things. If another job is using the run's name, names.py waits for the name to become free.
 """

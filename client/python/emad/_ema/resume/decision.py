@@ -57,18 +57,25 @@ class Run:
     is_created: bool = False
     """Whether this job's constructor has created the run."""
     lineage: Literal["same", "related", "other"] = "other"
-    """How the run ids in a loaded state relate to this run. "related" means another branch of the same original run."""
+    """How the run ids that were saved in a loaded state relate to this run.
+
+    A rollback gives a run a new id, but the run also keeps its original id. "related" means that only the original
+    ids are equal.
+    """
     values: Literal["same", "rounded", "other"] = "other"
     """How a loaded state compares with the run's newest values. "rounded" means equal after rounding to 16 bits."""
     has_gaps: bool = False
     """Whether some steps' weights were never pushed, so that the daemon has no checksum to recognize them by."""
     shared: int | None = None
-    """The last step that the run has in common with a loaded state, or None if they share no branch."""
+    """The last step up to which the run and a loaded state have the same history, or None if they have none in common.
+
+    For example, it is 50 if the state was saved at step 80, and the run was then rolled back to step 50.
+    """
     resembles: bool = False
     """Whether the run's EMA is similar to the loaded state or, without a state, to the model's weights."""
     id: str | None = field(default=None, compare=False)
-    """For an archived run, its id at this rank's daemon. `model` below is the name under which it can be read."""
-    model: str | None = field(default=None, compare=False)
+    """For an archived run, the id that this rank's daemon has given it."""
+    model: str | None = field(default=None, compare=False)  # For an archived run, the name under which it can be read.
 
 
 @dataclass(frozen=True)
@@ -80,7 +87,7 @@ class Loaded:
     step: int | None
     """The last update that the state's tensors include. With every=4 it may be less than `updates`."""
     has_header: bool = False
-    """Whether the state has emad's header, and thus all profiles in full precision."""
+    """Whether the state has the metadata that emad saves. Such a state holds every profile (EMA) in full precision."""
     has_ids: bool = False
     is_narrow: bool = False
     """Whether this rank's loaded tensors are 16-bit although the EMA is more precise. This only affects messages."""
@@ -113,22 +120,34 @@ class Facts:
     is_edited: bool = False
     """Whether the script has read the stored EMA and changed some of its tensors, as update_bn() does."""
     is_callback: bool = False
-    """Whether Lightning or Transformers drives the EMA. They load checkpoints later, so a mismatch is no error yet."""
+    """Whether a Lightning or Transformers callback updates the EMA.
+
+    These frameworks load their checkpoint after the EMA is constructed, so the constructor tolerates a `mismatch`.
+    """
     is_sharded: bool = False
     has_own_function: bool = False
-    """Whether the job pushes the results of a custom avg_fn. Older runs of that kind have no weight checksums."""
+    """Whether the EMA has a custom avg_fn, so that the job sends finished averages to the daemon instead of weights.
+
+    Older runs with a custom avg_fn have no checksums of the weights, so a failure to match them proves nothing.
+    """
     are_weights_rounded: bool = False
     """Whether the weights seem to have been rounded to 16 bits by a checkpoint."""
     is_shard_lost: bool = False
     is_loaded_late: bool = False
-    """Whether the script has loaded weights and an already stepped optimizer after it constructed the EMA.
+    """Whether the script has loaded weights after constructing the EMA, and its optimizer state has earlier steps.
 
-    If a new run starts, it starts from those weights.
+    A new run then starts from the loaded weights, instead of the weights that the EMA's constructor saw.
     """
     may_load_weights: bool = False
-    """Whether some weights are unchanged since construction, so the script may still load them after the EMA state."""
+    """Whether the script has loaded an EMA state, and may be about to load the model's weights too.
+
+    This is assumed if training has not begun, and some weights are unchanged since the EMA was constructed.
+    """
     is_rerun: bool = False
-    """Whether an earlier EMA in this process has trained under this name, and this one saw no weights being loaded."""
+    """Whether training seems to start over in the same process, as when a notebook cell is run again.
+
+    That is, an earlier EMA was updated under the same name, and no weights were loaded since this EMA was constructed.
+    """
     is_archiving: bool = True
     """Whether the daemon has a state directory to archive runs in. Like `is_rerun`, this only affects messages."""
 
@@ -149,7 +168,8 @@ class Facts:
 class Action(Enum):
     """The action to take on the stored run.
 
-    ADAPT, BRING_BACK, and ROLL_BACK with a loaded state only prepare the run. Another decision follows them.
+    Some actions only prepare the run, and are followed by another decision. These are ADAPT, BRING_BACK and, if the
+    script has loaded an EMA state, ROLL_BACK.
     """
 
     WAIT = auto()  # Change nothing yet. Reads return the stored run.
@@ -159,8 +179,8 @@ class Action(Enum):
     ROLL_BACK = auto()
     RESTORE = auto()
     START_NEW = auto()
-    BRING_BACK = auto()
-    ADAPT = auto()
+    BRING_BACK = auto()  # Make an archived run the current run again.
+    ADAPT = auto()  # Convert the stored run to the job's dtypes or sharding.
 
 
 class Reason(Enum):
@@ -168,7 +188,9 @@ class Reason(Enum):
 
     UNDECIDED = auto()
     ASKED = auto()
-    UNPROVEN = auto()  # The script reads a stored run without `resume=`, and the model lacks its newest weights.
+    # The script reads a stored run that may not be its own: it has not passed `resume=`, and the model's weights are
+    # not those of the run's newest step.
+    UNPROVEN = auto()
     NO_RUN = auto()
     NO_EMA_OF_STEPS = auto()
     MISMATCH = auto()
@@ -177,7 +199,9 @@ class Reason(Enum):
     EARLIER_WEIGHTS = auto()
     INITIAL_WEIGHTS = auto()
     OTHER_WEIGHTS = auto()
-    SIMILAR_WEIGHTS = auto()  # The weights may be from a step that every= skipped, but the optimizer has no steps.
+    # The weights resemble the stored run, and may be from a step that has no checksum because every= skipped it. But
+    # the optimizer shows no earlier steps, so the job does not seem to be resuming.
+    SIMILAR_WEIGHTS = auto()
     FRESH_OPTIMIZER = auto()
     UNTRACKED = auto()
     RUN_IS_AHEAD = auto()
@@ -209,9 +233,9 @@ class Decision:
 
     @property
     def may_be_of_run(self) -> bool:
-        """Whether a new EMA starts although the weights may belong to a stored run.
+        """Whether a new EMA starts, although the model's weights may come from the training of a stored run.
 
-        Reading the EMA then returns the model's weights instead of that run's average.
+        The user may then expect the stored run's average, but a read of the new EMA returns the model's own weights.
         """
         reasons = Reason.SIMILAR_WEIGHTS, Reason.UNKNOWN_WEIGHTS, Reason.FRESH_OPTIMIZER
         return self.action in (Action.START_NEW, Action.WAIT_NEW) and self.reason in reasons
@@ -228,11 +252,12 @@ def decide(facts: Facts) -> Decision:
 
 
 def is_private(facts: Facts, decision: Decision) -> bool:
-    """Whether the decision must not change the stored run before the job's next update.
+    """Whether applying the decision to the stored run must wait for the job's next update.
 
-    Until then it only affects what this job reads. A decision that the script has asked for is applied at once.
+    Until that update, only this job's reads reflect the decision, and other processes see the run unchanged. A decision
+    that the script has asked for, as with `resume=`, does not wait.
     """
-    # With these two mismatches the run's step is unknown, so 0 does not mean that the run is empty.
+    # An empty run needs no protection. With a "layout" or "tensors" mismatch, though, step 0 only means "unknown".
     if facts.current.step == 0 and facts.mismatch not in ("layout", "tensors"):
         return False
     if _is_proven(facts, decision):
@@ -295,7 +320,11 @@ def _at_construction(facts: Facts) -> Decision:
 
 
 def _for_peek(facts: Facts, decision: Decision) -> Decision:
-    """Returns `decision` if checksums prove it or the script passed `rewind`. Otherwise, postpones it."""
+    """Decides for a read of the EMA after which the script may still load a checkpoint (see Occasion).
+
+    Returns `decision` if the weights' checksum proves it right or the script passed `rewind`. Otherwise returns WAIT or
+    WAIT_NEW, which postpones the decision.
+    """
     is_exact_rollback = decision.action is Action.ROLL_BACK and not decision.is_guess
     is_rewind = decision.reason is Reason.ASKED and facts.rewind != "refuse"
     is_certain = is_exact_rollback or is_rewind or decision.action is Action.BRING_BACK or _is_proven(facts, decision)
@@ -383,7 +412,10 @@ def _by_weights(facts: Facts, count: int) -> Decision:
 
 
 def _guess(facts: Facts, count: int) -> Decision:
-    """Decides for weights that match no checksum of the run. They may have been cast, or every= skipped their step."""
+    """Guesses where to resume if the job seems to continue the run, but its weights match none of the run's checksums.
+
+    This happens if the weights were cast to another dtype, or are from a step that every= skipped.
+    """
     run, steps = facts.current, count or facts.optimizer_steps
     if steps is not None and steps < run.step:
         # If every= may have skipped this step, roll back to the nearest stored version, as for an exact match.
@@ -391,18 +423,23 @@ def _guess(facts: Facts, count: int) -> Decision:
         is_uncopied_step = may_skip_steps and run.has_gaps and run.resembles
         if is_uncopied_step:
             return Decision(Action.ROLL_BACK, Reason.UNKNOWN_WEIGHTS, steps, step=_nearest(run, steps))
-        # Do not pick a later version on a mere guess, because the EMA would skip updates until training caught up.
+        # Only a guess links the job to this run, so do not roll back to a version later than `steps`. The EMA would
+        # ignore all updates until training had reached that version's step.
         earlier = [step for step in run.versions if step <= steps]
         if not earlier:
             return Decision(Action.START_NEW, Reason.UNKNOWN_WEIGHTS, count)
         return Decision(Action.ROLL_BACK, Reason.UNKNOWN_WEIGHTS, steps, step=max(earlier))
-    # Use the optimizer's step count only if it is plausible. A script may update the EMA less often than it steps.
+    # A script may call optimizer.step() more often than it updates the EMA. So take `steps` as the update count only if
+    # it is close to the run's newest step, or if the script has passed it as `updates`.
     is_count = steps is not None and (_is_before_next_copy(run, facts, steps) or steps == facts.updates)
     return Decision(Action.CONTINUE, Reason.UNKNOWN_WEIGHTS, steps if steps is not None and is_count else run.step)
 
 
 def _is_before_next_copy(run: Run, facts: Facts, steps: int) -> bool:
-    """Whether the previous job could have reached step `steps` before its next push of the weights was due."""
+    """Whether the job that wrote the run could have reached step `steps` without sending newer weights to the daemon.
+
+    For example, with every=4 and a run whose newest step is 100, this is true for steps 100 to 103.
+    """
     every = EVERY_MAX if facts.is_every_auto and run.has_gaps else facts.every
     return run.step <= steps < run.step + every
 
@@ -424,13 +461,14 @@ class _Evidence(int, Enum):
 
 
 _UNRELATED = _Evidence.BEHIND, -1
-"""The _kinship() of an unrelated run. An archived run must score higher to be restored."""
+"""An archived run becomes the current run again only if _kinship() returns more than this for it."""
 
 
 def _kinship(run: Run, facts: Facts, loaded: Loaded) -> tuple[_Evidence, int]:
     """Returns a sort key for how well a run matches a loaded state.
 
-    With equal evidence, the run that shares more steps wins, because it has more of the scores and snapshot files.
+    If two runs have equal evidence, the one with the longer history in common with the state sorts higher. That run
+    has more of the evaluation scores and snapshot files that lead up to the state.
     """
     return _evidence(run, facts, loaded), -1 if run.shared is None else run.shared
 
@@ -438,7 +476,7 @@ def _kinship(run: Run, facts: Facts, loaded: Loaded) -> tuple[_Evidence, int]:
 def _for_state(facts: Facts, loaded: Loaded) -> Decision:
     run = facts.current
     count = loaded.updates if loaded.updates is not None else facts.updates
-    # With resume="never", a state without an update count must not inherit the stored run's.
+    # A state without an update count may get one from the stored run, but not if resume="never" discards that run.
     must_not_inherit = loaded.updates is None and facts.replaces
     if loaded.step == 0 or must_not_inherit:
         return Decision(Action.START_NEW, Reason.OTHER_STATE if run.step else Reason.NO_RUN, count)
@@ -463,7 +501,8 @@ def _for_state(facts: Facts, loaded: Loaded) -> Decision:
         decision = replace(decision, updates=_count_of(run, facts))
     if loaded.has_header or facts.replaces:
         return decision
-    # A state without a header may be rounded or lack profiles, so prefer the daemon's copy of the same version.
+    # A state without emad's metadata may have been rounded to 16 bits, or hold only one of several EMAs. So if the
+    # daemon still has the EMA of the state's step, use that instead of the loaded values.
     step = decision.updates if loaded.step is None else loaded.step
     is_newest_version = run.values == "same" and (loaded.step is None or step == run.step)
     if is_newest_version:
@@ -483,14 +522,15 @@ def _evidence(run: Run, facts: Facts, loaded: Loaded) -> _Evidence:
     if run.lineage == "related":
         return _Evidence.RELATED
     if not loaded.has_header and 0 < (loaded.step or 0) < run.step:
-        # If several steps had equal weights, the daemon reports only the last. So weights that match a later step may
-        # also be those of the state's step.
+        # Weights that match a step after the state's do not contradict the state. If the weights were the same from
+        # step 10 to step 12, for example, the daemon reports step 12 even for a checkpoint of step 10.
         if has_weights_after([run], loaded.updates or 0):
             return _Evidence.RELATED
         may_match_later = facts.may_load_weights and run.resembles and facts.mismatch == "none"
         if may_match_later:
             return _Evidence.POSSIBLE
-    # If training is just starting, a state without an update count holds only initial values, as from timm's set().
+    # At the start of training, a state without an update count is not from a checkpoint. It only initializes the EMA,
+    # as when the script calls timm's ema.set(model).
     is_start = loaded.updates is None and (facts.optimizer == "fresh" or run.match is Match.INITIAL)
     is_ruled_out = loaded.has_ids or run.step == 0 or is_start or not run.resembles
     if is_ruled_out:
@@ -498,8 +538,9 @@ def _evidence(run: Run, facts: Facts, loaded: Loaded) -> _Evidence:
     step = facts.optimizer_steps if loaded.step is None else loaded.step
     if step is not None and run.step < step:
         return _Evidence.BEHIND
-    # The weights did not match. That rules this run out only if the daemon surely has a checksum for the state's step.
-    # Steps can lack one because of every=, every="auto", a policy that skips updates, or an outage.
+    # The model's weights did not match the run at the state's step. That rules the run out only if the daemon is sure
+    # to have a checksum for that step. It has none for weights that it never received, because of every=, every="auto",
+    # a `policy` that skips updates, or a daemon outage.
     is_copied = not run.has_gaps if facts.every == 1 else loaded.updates is not None and loaded.updates == loaded.step
     is_checked = is_copied and not facts.are_weights_rounded and run.step - (step or run.step) < CHECKSUM_STEPS
     would_have_matched = is_checked and run.match is not Match.UNTRACKED and not facts.has_own_function

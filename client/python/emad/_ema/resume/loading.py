@@ -29,16 +29,16 @@ _SAME_PARALLELISM = "Unless all ranks give the EMA one name, it can only be resu
 
 
 def incoming_of(session: Session, state: State, is_loaded: bool, is_callback: bool) -> Incoming:
-    """Converts a state to the registered tensor names. Raises if the model or the daemon would not accept it.
+    """Renames the tensors of a loaded EMA state to the names that the daemon knows them by.
 
-    `is_loaded` means that the main profile has already been loaded into a copy of the model, so its keys are the
-    model's tensor names.
+    Raises if the model or the daemon would not accept the state. `is_loaded` means that `state.values` has already been
+    loaded into a copy of the model, and holds that copy's tensors under the model's own names.
     """
     main, source = session.options.profile, session.source
     per_rank = session.topology.gather("what the state has", (state.header is not None, state.updates is not None))
     if state.header is not None and not all(has_header for has_header, _ in per_rank):
-        # Editing a state's tensors invalidates its header. If that happened on any rank, drop the header on all, so
-        # that they call the same collectives.
+        # A state loses its header (emad's metadata) if the script edits its tensors. If any rank's state has no header,
+        # drop the header on every rank. Otherwise the ranks would go on to call different collectives.
         updates = state.updates if all(has_count for _, has_count in per_rank) else None
         state = dataclasses.replace(state, header=None, others={}, updates=updates)
     if source.placement:
@@ -55,7 +55,8 @@ def incoming_of(session: Session, state: State, is_loaded: bool, is_callback: bo
         header = dataclasses.replace(header, counters={**header.counters, main: header.counters[header.profile]})
     for text in filter(None, session.topology.gather("the tensors of the state", _flaw_in(session, profiles))):
         raise (RefusedError if text.endswith(_NOT_FINITE) else StateError)(text)
-    # Copy the tensors, because they belong to the averaged module, which may be refreshed before they are used.
+    # With `is_loaded` the tensors belong to the EMA's copy of the model. Clone them, because a refresh of that copy
+    # could overwrite them before they are sent to the daemon.
     if is_loaded:
         profiles = {name: cpu_copy(values) for name, values in profiles.items()}
     return Incoming(profiles, state.updates, state.calls, header, is_copy=is_loaded)
@@ -73,7 +74,10 @@ def is_refused(session: Session, problems: Sequence[str]) -> bool:
 
 
 def _flaw_in(session: Session, profiles: Mapping[str, Tensors]) -> str:
-    """Returns why the daemon would refuse these values, or "". Its own check would come only at the next update."""
+    """Returns why the daemon would refuse these values, or "" if it would accept them.
+
+    The daemon does not see the values until the next update, so checking here lets the load itself raise the error.
+    """
     weights, infinite, kept = session.source.named(), session.source.infinite, kept_dtypes(session)
     guards = (guards_text(session.guards()) or b"").replace(b" ", b"")
     is_guarded = b"nonfinite=apply" not in guards and b"nonfinite=skip-tensor" not in guards
@@ -95,7 +99,8 @@ def _flaw_in(session: Session, profiles: Mapping[str, Tensors]) -> str:
 def _seed_of(session: Session, state: State, profile: str, values: Tensors, is_callback: bool) -> dict[str, Any]:
     """Converts one profile of a state to the format of Trainer.seed."""
     source = session.source
-    # The rules of a profile that was added with emactl are unknown, so none of its tensors are required.
+    # If the profile was added with the emactl command, this job does not know which tensors it averages. Treat it as
+    # dropping all of them (";drop=*"), so that no tensor is reported as missing from the state.
     rules, marked = session.profiles(rules=()).get(profile, ";drop=*"), session.options.marked
     dropped = session.dropped(profile)
     needed = [
@@ -146,7 +151,10 @@ def _together(session: Session, work: Callable[[], T]) -> T:
 
 
 def _warn_lacking(name: str, lacking: Sequence[str], is_callback: bool) -> None:
-    """Raises StateError for missing tensors. A callback only warns, as its framework has accepted the checkpoint."""
+    """Reports the model's tensors that a loaded state lacks, by raising StateError or, with `is_callback`, by warning.
+
+    In a Lightning or Transformers callback, the framework has already accepted the checkpoint, so training continues.
+    """
     others = f", nor {len(lacking) - 1} other tensors" if len(lacking) > 1 else ""
     text = f"the state has no values for '{lacking[0]}' of the model{others}"
     if not is_callback:

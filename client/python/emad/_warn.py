@@ -20,14 +20,14 @@ class ResumeWarning(EmadWarning):
     If a job loads no EMA state and passes none of ``resume=``, ``rewind=`` and ``updates=``, emad compares its weights
     with the runs stored under its name, at the first update or read. If that is not conclusive, emad acts as follows:
 
-    - With earlier weights of a run, the EMA rolls back to the nearest stored version. If that is from a later step,
-      updates are skipped until training has passed it.
-    - With a run's weights and a fresh optimizer, the EMA resumes if they are the latest weights. Otherwise the job
-      counts as a fine-tuning, and a new EMA starts.
-    - With weights that only resemble the run, as after saving in half precision, the EMA resumes from the last stored
-      version up to the optimizer's step. If there is none, a new EMA starts. If the run has not copied every step, it
-      resumes from the nearest version. With a fresh optimizer a new EMA starts, and reading it before its first
-      update gives the raw weights.
+    - If the weights are from an earlier step of a run, the EMA rolls back to the stored version nearest to that step.
+      If that version is from a later step than the weights, updates are skipped until training has passed it.
+    - If the weights are from a run but the optimizer has not stepped yet (is fresh), the EMA resumes only if they are
+      the run's latest weights. Otherwise the job counts as fine-tuning, and a new EMA starts.
+    - If the weights only resemble those of the run, as after saving in half precision, the EMA resumes from the last
+      stored version at or before the optimizer's step. If there is none, a new EMA starts. If the run skipped steps
+      because of ``every=``, the EMA resumes from the nearest version instead. With a fresh optimizer a new EMA starts,
+      and reading it before its first update gives the raw weights.
     - With weights that resemble an imported run, the EMA resumes.
     - If the model has different layers, a new EMA starts if the optimizer is fresh. Otherwise emad raises an error.
     - If an optimizer that has stepped is loaded after the constructor, and there is no EMA to resume, the new EMA
@@ -53,7 +53,7 @@ class DaemonWarning(EmadWarning):
 
 
 class PerformanceWarning(EmadWarning):
-    """emad is slowing training down, and the delay has added up to 30 s."""
+    """emad is slowing training down. This is issued only after training has lost at least 30 s in total."""
 
 
 class UsageWarning(EmadWarning):

@@ -76,7 +76,8 @@ _LOGGED = "emad_logged_scores"  # The checkpoint key for the scores that were al
 # The checkpoint key for emad's own state. Lightning's WeightAveraging would reject extra keys in "averaging_state".
 _EXTRAS = "emad"
 _RAW = "current_model_state"  # The checkpoint key for the raw weights when "state_dict" holds the EMA.
-# A key in checkpoint[_EXTRAS]. It is set if the module's on_save_checkpoint() was applied to the raw weights too.
+# A key in checkpoint[_EXTRAS]. It is set if the module's on_save_checkpoint() has processed both the EMA and the raw
+# weights. If a checkpoint has _RAW but not this key, that hook has seen only the EMA.
 _IS_HOOKED = "is_raw_hooked"
 
 Hook = Callable[[dict[str, Any]], None]
@@ -107,12 +108,13 @@ class EMACallback(*_CALLBACKS):  # type: ignore[misc]  # mypy does not see Light
     scores (see ``emad.View.score``), and the daemon keeps the best versions. Scores from other processes appear in the
     Trainer's loggers as "ema/NAME", with the evaluated step as "ema/step".
 
-    Checkpoints have the layout of Lightning's ``WeightAveraging``, whose checkpoints can be resumed, too: the EMA is
-    "state_dict", which ``load_from_checkpoint()`` reads, and the raw weights are "current_model_state". Distributed
-    checkpoints and DeepSpeed's have the raw weights, and the EMA beside them, which ``test()``, ``validate()`` and
-    ``predict()`` load if the Trainer has this callback. If the module's own checkpoint hooks change "state_dict", they
-    are called a second time, for the EMA. With ``save_weights_only=True``, or after ``fit()`` has ended, a checkpoint
-    has only the EMA; ``ModelCheckpoint(save_last=True)`` saves both.
+    Checkpoints have the same layout as those of Lightning's ``WeightAveraging``, which this callback can also resume.
+    "state_dict" holds the EMA, so ``load_from_checkpoint()`` loads the EMA, and "current_model_state" holds the raw
+    weights. Distributed and DeepSpeed checkpoints instead keep the raw weights in the usual place, and store the EMA
+    separately. ``test()``, ``validate()`` and ``predict()`` load that EMA if the Trainer has this callback. If the
+    module's own checkpoint hooks change "state_dict", they are called a second time, for the EMA. With
+    ``save_weights_only=True``, or after ``fit()`` has ended, a checkpoint has only the EMA.
+    ``ModelCheckpoint(save_last=True)`` saves both the EMA and the raw weights.
 
     With ``ckpt_path=`` the EMA resumes exactly from the checkpoint, in all profiles, and keeps its scores up to that
     step. Another ``fit()`` of the same Trainer continues the run, also after Ctrl-C. With a new Trainer and new weights
@@ -200,10 +202,12 @@ class EMACallback(*_CALLBACKS):  # type: ignore[misc]  # mypy does not see Light
         self._module_hooks.callback(_surround(trainer, pl_module, "on_save_checkpoint", self._save))
         self._module_hooks.callback(_surround(trainer, pl_module, "on_load_checkpoint", self._load))
         if stage == "fit":
-            # Keep the raw weights in the module until the file is written, because the checkpoint shares its tensors.
+            # The checkpoint refers to the module's tensors instead of copying them, so the raw weights must stay in the
+            # module until save_checkpoint() has written the file.
             self._module_hooks.enter_context(surrounding(trainer, "save_checkpoint", lambda: self._saving(trainer)))
-            # The EMA must be copied into the module before any callback's on_train_end(). No hook runs at that point,
-            # so wrap the fit loop's on_run_end(). Also wrap run(), which skips it if there is nothing to train.
+            # The EMA must be copied into the module before any callback's on_train_end(). Lightning has no hook for
+            # that, so wrap the fit loop's on_run_end(), which calls them. Also wrap run(), because it returns without
+            # calling on_run_end() if there is nothing to train.
             loop = trainer.fit_loop
             self._module_hooks.enter_context(surrounding(loop, "on_run_end", lambda: self._finishing_first(trainer)))
             self._module_hooks.enter_context(surrounding(loop, "run", lambda: self._finishing_last(trainer)))
@@ -216,8 +220,9 @@ class EMACallback(*_CALLBACKS):  # type: ignore[misc]  # mypy does not see Light
             self._hooks.close()
         self._hooks, self._final = ExitStack(), None
         self._hooks.enter_context(guarding_modes(trainer.optimizers, self._raw_weights, self._fence))
-        # Lightning calls the first hook before any callback's validation hooks, and the second after all of them. So
-        # every callback sees the EMA weights, whatever their order.
+        # Lightning calls the module's on_validation_model_eval() before any callback's validation hooks, and its
+        # on_validation_end() after all of them. Swapping there lets every callback see the EMA weights, whatever the
+        # order of the callbacks.
         self._hooks.callback(_surround(trainer, pl_module, "on_validation_model_eval", self._begin_validation))
         self._hooks.callback(_surround(trainer, pl_module, "on_validation_end", self._end_validation))
         self._step = trainer.global_step
@@ -235,7 +240,8 @@ class EMACallback(*_CALLBACKS):  # type: ignore[misc]  # mypy does not see Light
             self._show(trainer)
 
     def on_validation_end(self, trainer: Any, pl_module: Any) -> None:
-        # callback_metrics also holds older metrics. Those logged by this validation are the ones with a new object.
+        # callback_metrics also holds metrics from before this validation. Logging a metric replaces its tensor, so keep
+        # only the values that are not the same objects as in on_validation_start().
         scores = {
             name: value for name, value in trainer.callback_metrics.items() if value is not self._metrics.get(name)
         }
@@ -271,7 +277,9 @@ class EMACallback(*_CALLBACKS):  # type: ignore[misc]  # mypy does not see Light
     def on_save_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
         if self.ema is None:
             return
-        if self._validation.is_running:  # The checkpoint is being built without Trainer.save_checkpoint().
+        # The module holds the EMA for validation, so the caller has bypassed Trainer.save_checkpoint(), which would
+        # have swapped the raw weights back in. Do that here, and collect the state dict again.
+        if self._validation.is_running:
             self._hide()
             checkpoint["state_dict"] = trainer.strategy.lightning_module_state_dict()
             self.on_save_checkpoint(trainer, pl_module, checkpoint)
@@ -314,7 +322,10 @@ class EMACallback(*_CALLBACKS):  # type: ignore[misc]  # mypy does not see Light
                 checkpoint["state_dict"] = {**raw, **self._average(trainer, raw)}
 
     def _load(self, trainer: Any, own: Hook, checkpoint: dict[str, Any]) -> None:
-        """Wraps the module's on_load_checkpoint(). Sharded strategies have already loaded and removed "state_dict"."""
+        """Wraps the module's on_load_checkpoint(), which is passed as `own`.
+
+        With a sharded strategy, `checkpoint` has no "state_dict", because the strategy has already loaded the weights.
+        """
         self._restored = None
         stored = None if _RAW in checkpoint else _stored_apart(trainer, checkpoint)
         # Load the EMA weights if no training follows: outside fit(), or if a hook loads a checkpoint after training.
@@ -335,7 +346,9 @@ class EMACallback(*_CALLBACKS):  # type: ignore[misc]  # mypy does not see Light
         raw = checkpoint.pop(_RAW)
         if "state_dict" not in checkpoint:
             self._restored = restored
-            self._begin(trainer)  # The strategy has loaded the EMA into the module, so start from those values.
+            # A sharded strategy has already loaded "state_dict", which holds the EMA, into the module. Create the EMA
+            # from those values first, and then overwrite them with the raw weights.
+            self._begin(trainer)
             with torch.no_grad():
                 fill_sharded(unwrap(trainer.strategy.model), named(raw))
             own(checkpoint)
@@ -354,8 +367,8 @@ class EMACallback(*_CALLBACKS):  # type: ignore[misc]  # mypy does not see Light
         if restored is not None:
             self.ema.resume(*restored)
         elif finished is not None and finished.global_step == trainer.global_step > 0:
-            # The module holds the EMA from the last fit(). The daemon recognizes the run by these values, and resumes
-            # all its profiles at full precision.
+            # The previous fit() left the EMA weights in the module, so pass them as the state to resume. The daemon
+            # finds the run that has these values, and resumes all of that run's profiles at full precision.
             self.ema.auto_every = finished.auto_every
             self.ema.score_feed.skip(finished.logged)
             self.ema.resume(
@@ -404,8 +417,8 @@ class EMACallback(*_CALLBACKS):  # type: ignore[misc]  # mypy does not see Light
     def _saving(self, trainer: Any) -> Iterator[None]:
         """Wraps Trainer.save_checkpoint() so that it sees the raw weights.
 
-        Afterwards the EMA is swapped back in only if a validation is still in progress. By the time ModelCheckpoint
-        saves, the validation has already finished.
+        If the checkpoint is saved in the middle of a validation, the EMA is swapped back in afterwards. That is not
+        needed when ModelCheckpoint saves, because it does so after this callback's on_validation_end().
         """
         is_validating = self._validation.is_running and not self._is_scored
         self._hide()
@@ -517,7 +530,7 @@ class _Hook:
     """Replaces a method on a module instance. Pickles and copies of the module get the original method instead."""
 
     def __init__(self, function: Callable[..., None], original: tuple[Any, ...]) -> None:
-        """`original` holds the arguments for a functools.partial that is equivalent to the original method."""
+        """Calls go to `function`. A pickle or copy gets `functools.partial(*original)`, the original method."""
         self._function, self._original = function, original
 
     def __call__(self, *arguments: Any, **options: Any) -> None:
@@ -549,9 +562,11 @@ def _surround(trainer: Any, pl_module: Any, name: str, around: Callable[..., Non
 
 
 def _through(hook: Hook, checkpoint: dict[str, Any], average: dict[str, Any]) -> dict[str, Any]:
-    """Runs the module's save or load hook on `checkpoint`, which has the raw weights, and returns the EMA's state dict.
+    """Applies the module's on_save_checkpoint() or on_load_checkpoint() to both the raw weights and the EMA.
 
-    If the hook changed the raw weights, it is run again on a copy of the checkpoint with `average`, the EMA.
+    `hook` first runs on `checkpoint`, whose "state_dict" holds the raw weights. If it changes that state dict, it runs
+    again on a copy of the checkpoint that holds `average`, the EMA's state dict. Returns the EMA's state dict with any
+    changes that the hook made.
     """
     other, before = _copied({**checkpoint, "state_dict": average}), dict(checkpoint["state_dict"])
     marks = _marks_of(before)
@@ -588,7 +603,10 @@ def _pop_beside(state: dict[str, Any]) -> dict[str, Any]:
 
 
 def _stored_apart(trainer: Any, checkpoint: dict[str, Any]) -> _Restored | None:
-    """Returns the separately stored EMA of a checkpoint whose "state_dict" is the raw weights, or None."""
+    """Returns the EMA from a distributed or DeepSpeed checkpoint, or None if no EMA is stored that way.
+
+    In these checkpoints the model's usual keys hold the raw weights, and the EMA is stored under separate keys.
+    """
     path, extras = trainer.ckpt_path, checkpoint.get(_EXTRAS)
     values = {key.removeprefix(_BESIDE): value for key, value in _pop_beside(checkpoint.get("state_dict", {})).items()}
     has_deepspeed_ema = extras is not None and _is_deepspeed(trainer)
@@ -627,7 +645,10 @@ def _load_instead(model: torch.nn.Module, checkpoint: dict[str, Any], stored: _R
 
 
 def _swaps_weights(callback: Any) -> bool:
-    """Returns whether a callback averages weights. It matches class names, as older Lightning lacks WeightAveraging."""
+    """Returns whether a callback averages weights.
+
+    Lightning's classes are matched by name, because older versions have no WeightAveraging to import.
+    """
     kinds = {kind.__name__ for kind in type(callback).__mro__}
     return isinstance(callback, EMACallback) or not kinds.isdisjoint(("WeightAveraging", "StochasticWeightAveraging"))
 

@@ -78,7 +78,8 @@ class ExponentialMovingAverage(Adapter):
     ) -> None:
         self._decay, self._counts = _checked(decay), bool(use_num_updates)
         self._collected: list[torch.Tensor] | None = None
-        # The parameters that average_parameters() has swapped the EMA into. A call to store() clears this.
+        # The parameters that currently hold the EMA because of average_parameters(). While this is set, restore()
+        # writes their raw weights. store() clears it, so that restore() writes the stored copy instead.
         self._swapped: Sequence[torch.Tensor] = ()
         self._shadows = ShadowList()
         given, chosen = options_of(self, options), _list_of(parameters)
@@ -87,7 +88,8 @@ class ExponentialMovingAverage(Adapter):
         self._parameters = source = ParameterSource(
             chosen, self._names, kind, type(self).__name__, are_named=module is not None
         )
-        # Sharded parameters and the option `weights=` work only with a module, so wrap the parameters in one.
+        # Only ModuleSource supports sharded parameters and the `weights=` option. It needs a module, so in these cases
+        # register the parameters in an empty one, `_holder`.
         is_held = given.group is not None or given.weights is not None or any(map(is_dtensor, chosen))
         self._holder = self._holder_of(chosen) if is_held else None
         self._held = chosen if is_held else []
@@ -104,7 +106,7 @@ class ExponentialMovingAverage(Adapter):
 
     @property
     def decay(self) -> float:
-        """The largest decay."""
+        """The decay that was passed or loaded. With ``use_num_updates``, early updates use a smaller one."""
         return self._decay
 
     @decay.setter
@@ -229,8 +231,8 @@ class ExponentialMovingAverage(Adapter):
         """Returns a state dict in torch_ema's format that allows an exact resume. It is safe in a signal handler.
 
         Returns:
-            "decay", "num_updates", "shadow_params" and "collected_params". "emad" has the further profiles, if there
-            are any.
+            A dict with the keys "decay", "num_updates", "shadow_params" and "collected_params". If ``profiles=`` has
+            added more EMAs, they are under the key "emad".
         """
         state = self._engine.state()
         shadows = [
@@ -245,7 +247,7 @@ class ExponentialMovingAverage(Adapter):
         return layout
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
-        """Loads a state of this class or of torch_ema's, with its decay, and resumes the run that saved it.
+        """Loads a state dict from this class or from torch_ema, including its decay, and resumes the saved run.
 
         Args:
             state_dict: The state.
@@ -271,7 +273,9 @@ class ExponentialMovingAverage(Adapter):
                 for one, like in zip(stored, chosen)
             ]
         extras = states.stored(state_dict, state_dict, shadows)
-        if extras is not None:  # The state may have been saved with other tensor names.
+        # The saved profiles may use other tensor names, such as param.0 if the state was saved without `module=`. If
+        # so, match their tensors to the parameters by position.
+        if extras is not None:
             extras = {
                 **extras,
                 "profiles": {key: self._renamed(values) for key, values in extras.get("profiles", {}).items()},

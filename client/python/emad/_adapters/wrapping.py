@@ -58,7 +58,10 @@ class LateAdapter(Adapter):
 
 
 def schedule_of(specification: str, copied: Selection) -> Schedule:
-    """Returns a schedule that averages every floating-point tensor except `copied`, as ema_pytorch and diffusers do."""
+    """Returns a schedule that averages all floating-point tensors, as ema_pytorch and diffusers do.
+
+    The tensors that `copied` selects are the exception: the EMA takes their latest values.
+    """
     return Schedule(with_rules(specification, [*copied.rules, "average=*"]), marked=frozenset(copied.marked))
 
 
@@ -66,10 +69,10 @@ def start_engine(
     model: torch.nn.Module, adapter: Adapter, options: Options, setup: Setup, kind: str | None = None,
     lacks: Mapping[str, Any] | None = None,
 ) -> Engine:  # fmt: skip
-    """Starts an engine whose main profile uses the schedule in `setup`, which overrides the options.
+    """Starts an engine. Its main profile uses the schedule in `setup`, even if `options` specifies another one.
 
-    `kind` replaces the model's class name in a generated run name. `lacks` describes the model's tensors that the EMA
-    omits.
+    If the user gave no run name, one is generated from `kind`, which defaults to the model's class name. `lacks`
+    describes the model's tensors that the EMA omits, in the format that unaveraged.lacking() returns.
     """
     profiles = {name: one for name, one in (options.profiles or {}).items() if name != options.profile}
     options = dataclasses.replace(options, schedule=setup.schedule.specification, profiles=profiles)

@@ -37,10 +37,10 @@ def called_by_library(function: Callable[..., int]) -> Callable[..., int]:
 
 
 def close_with(owner: object, close: Callable[..., None], *arguments: Any) -> weakref.finalize[..., Any]:
-    """Like weakref.finalize, but ignores Ctrl-C while the program exits.
+    """Like weakref.finalize, but suppresses a KeyboardInterrupt in `close` if the program is exiting.
 
-    Otherwise Python would skip the remaining finalizers, and a thread that is still inside PyTorch when the interpreter
-    shuts down would abort the process with SIGABRT.
+    If the interrupt propagated, Python would skip the remaining finalizers, including those that stop background
+    threads. A thread that is still inside PyTorch when the interpreter shuts down aborts the process with SIGABRT.
     """
     return weakref.finalize(owner, _close, close, arguments)
 

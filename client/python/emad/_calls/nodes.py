@@ -45,7 +45,8 @@ _Answer = TypeVar("_Answer")
 _ADVANCE_SECONDS = 1.0  # how long a reader waits for a step that training has not reached yet
 _RESTORING = ("seeded", "rewound", "continued")  # the kinds of history entry that resuming a run writes
 _PAUSE_SECONDS = 0.05
-_HEADER_BYTES = 16384  # read only this much of a safetensors header at first; the rest is usually padding
+# The daemon pads its safetensors headers, so try to parse only this many bytes before reading a whole header.
+_HEADER_BYTES = 16384
 
 
 class Wish(NamedTuple):
@@ -154,8 +155,8 @@ def _open_common(clients: Sequence[Connection], wish: Wish, timeout: float | Non
                     raise
                 if time.monotonic() >= deadline:
                     raise EmadTimeoutError(f"the daemons had no step in common in {seconds:g} s: {error}") from error
-                # The daemons dropped the step before it was opened everywhere. Stay ahead of training by waiting for a
-                # future step.
+                # Training moved on, and some daemon freed this step before all of them had opened it. Next time, wait
+                # for a future step: twice as far ahead as training has advanced since the previous attempt.
                 first, before = latest + 2 * max(1, latest - before), latest
             finally:
                 _close(opened)
@@ -208,7 +209,8 @@ def _header_of(client: Connection, wish: Wish, timeout: float | None) -> _Header
 def _open(nodes: _Nodes, parts: _Parts, wish: Wish, step: int, opened: list[View], deadline: float) -> NodesView:
     """Opens the given step at all daemons, and checks that the shards belong to one EMA.
 
-    `opened` holds views that the caller closes afterwards. This function appends further views to it.
+    `opened` starts with a view of each daemon's newest version, if the caller has opened those. They are reused if they
+    are of `step`. Temporary views that this function opens are appended to `opened` for the caller to close.
     """
     fitting = {index: view for index, view in enumerate(opened[: len(nodes.clients)]) if view.step == step}
 
@@ -240,7 +242,8 @@ def _open(nodes: _Nodes, parts: _Parts, wish: Wish, step: int, opened: list[View
     if any(view.version != head.version for view, head in zip(views, heads)):
         _close(views)
         raise RevokedError(f"step {step} of '{wish.model}' was replaced meanwhile")
-    # If the newest step was opened, the daemons that lagged have caught up, so their old steps need no warning.
+    # warn_differences() warns about daemons that lag behind. If `step` is the highest step in `newest`, all daemons
+    # have reached it by now, so do not pass the steps that they had earlier.
     steps = newest if step < max(newest, default=0) else [step] * len(heads)
     urls = [str(client.url) for client in nodes.clients]
     updates, witnesses = [view.updates for view in heads], [_steps_in(view) for view in heads]
@@ -251,7 +254,7 @@ def _open(nodes: _Nodes, parts: _Parts, wish: Wish, step: int, opened: list[View
 
 
 def _check_together(clients: Sequence[Connection], views: Sequence[View]) -> None:
-    """Raises unless all views are shards of the same run and launch, and none is being resharded."""
+    """Raises unless all views are shards of the same run, written by the same job, and none is being resharded."""
     marks = [json.loads(view.image_metadata.get("emad.attributes") or "{}").get(MARK) or {} for view in views]
     launches: dict[str | None, Connection] = {}
     for client, view, mark in zip(clients, views, marks):
@@ -262,8 +265,9 @@ def _check_together(clients: Sequence[Connection], views: Sequence[View]) -> Non
                 f"{client.url} has a different run of '{view.model}' than {clients[0].url}: one of them started a new run without the "
                 "other; start a new one on all nodes with resume='never'"
             )
-        # Every job launch has its own id. A shard that a resume has just restored already has the new id, while the
-        # other shards get it only with the next update. So leave restored shards out of the comparison.
+        # Each start of a training job has its own "launch" id, so different ids mean that two jobs wrote the shards.
+        # Skip shards that a resume has just restored: they already have the new job's id, while the other shards get it
+        # only with the next update.
         if not any(entry["step"] == view.step and entry["change"] in _RESTORING for entry in view.history):
             launches.setdefault(mark.get("launch"), client)
     if len(launches) > 1:
@@ -326,7 +330,10 @@ class _Parts:
         self._elements = None if wish.module is None else _elements_of(wish.module, self.boxes)
 
     def witness(self, index: int) -> list[str]:
-        """Returns the tensors to request when probing a daemon without reading weights: only STEPS, if it has that."""
+        """Returns the names of the tensors to request from daemon `index` for a view that holds no weights.
+
+        That is only the small STEPS tensor, which shows which steps the daemon has averaged, if the run has it.
+        """
         return [STEPS] if STEPS in self._headers[index].shapes else []
 
     def names(self, index: int) -> list[str] | None:

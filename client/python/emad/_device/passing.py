@@ -47,8 +47,9 @@ class Passing:
         """The indices of the tensors that the copy still reads after take() has returned."""
         self._kept = Gather(device_bytes(device, kept_bytes), sources, kept, layout, tensors)
         memory = device_bytes(device, piece_bytes)
-        # Each piece is either a Gather of small tensors, or the index of one tensor that is copied directly. The pieces
-        # in `_first` contain model buffers that did not fit in `_kept`, so the forward pass must wait for them.
+        # The copy is split into pieces: either a Gather, which packs small tensors together, or the index of one tensor
+        # that is copied directly. The forward pass modifies module buffers, so take() first saves as many as fit in
+        # `_kept`, on the GPU. Pieces with any other module buffer go in `_first`, and the forward pass waits for them.
         self._first: list[Gather | int] = []
         self._rest: list[Gather | int] = []
         for members in _runs(sources, indices, piece_bytes):

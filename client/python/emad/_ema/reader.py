@@ -60,7 +60,8 @@ class Reader:
 
     def __init__(self, session: Session, pusher: Pusher, turns: Turns) -> None:
         self._session, self._pusher, self._turns = session, pusher, turns
-        self._refusal = ""  # The daemon's latest reason for refusing an update, as reported to all nodes.
+        # The daemon's latest reason for refusing an update. _settle() keeps it to tell the other nodes only once.
+        self._refusal = ""
         self._abandoned_step = -1  # The step for which a signal handler has given up waiting for the other ranks.
 
     def is_interrupting(self) -> bool:
@@ -84,7 +85,8 @@ class Reader:
         except TimeoutError:
             raise
         except Error as error:
-            # The error usually belongs to an earlier push and is raised only once, so flush again to wait for the rest.
+            # The flush usually fails because it reports the error of an earlier push. Such an error is raised only
+            # once, so warn about it and flush again to wait for the remaining pushes.
             self._pusher.warn_failure(error)
             self._flush(timeout)
         self._pusher.succeed()
@@ -110,10 +112,10 @@ class Reader:
     def peek(
         self, profile: str | None, consume: Consume, known: tuple[int, int], starts_new: bool, start: Tensors | None
     ) -> Version:
-        """Like read(), but also works while it is undecided whether the job resumes the stored run.
+        """Like read(), but also works before emad has decided whether the job resumes the stored run.
 
-        If `starts_new` is true, `consume` gets the initial values of a new run. These are the model's weights,
-        overridden by `start`.
+        Pass `starts_new=True` if the job is expected to start a new run. `consume` then gets that run's initial values:
+        the tensors in `start`, and the model's current weights for all others.
         """
         if not (starts_new or self._lacks(profile)):
             return self.read(profile, consume, known)
@@ -132,7 +134,8 @@ class Reader:
 
     def state(self, read: Callable[[str, Consume], Version], with_values: bool = True) -> State:
         """Copies all profiles with `read`. If `with_values` is false, the main profile is left empty."""
-        # Retry until all profiles have the same step. In a signal handler, the daemon may advance between two reads.
+        # Retry until all profiles were read at the same step. If the caller is a signal handler, an update may still be
+        # in flight, and the daemon may apply it between the reads of two profiles.
         for _ in range(_ATTEMPTS):
             shown = self._shown()
             values, versions = self._profiles(read, with_values, shown)
@@ -150,7 +153,10 @@ class Reader:
         )
 
     def incoming(self) -> Incoming:
-        """Returns a copy of all profiles, keyed by the registered tensor names. This is not a collective."""
+        """Returns a copy of the EMA's current state, in the form of a loaded state. This is not a collective.
+
+        Each profile's tensors are keyed by the names under which they are registered with the daemon.
+        """
         session, profiles, versions = self._session, {}, {}
         self.flush()
         for name in self._profile_names(shown := self._shown()):
@@ -169,8 +175,8 @@ class Reader:
         self.flush()
         with session.source.completing(path, tied_once) as file:
             name = self._locate().version
-            # This daemon has the whole EMA. part=True only suppresses the warning about missing unaveraged tensors,
-            # which completing() adds to the file afterwards.
+            # export() normally warns if the file lacks tensors of the model, such as those that are not averaged.
+            # completing() adds them afterwards, so pass part=True, whose only effect here is to suppress the warning.
             exported = session.client.export(name, profile, file, dtype=dtype, part=True, tied_once=tied_once)
         return exported if file is path else exported._replace(bytes=os.path.getsize(path))
 
@@ -184,7 +190,10 @@ class Reader:
             return view.step
 
     def _locate(self) -> Location:
-        """Returns the EMA's names at the daemon. This may reconnect, so access session.client only afterwards."""
+        """Returns the names under which the daemon serves this EMA's run and its latest version.
+
+        If the session is closed, this may reconnect and replace session.client, so read that attribute afterwards.
+        """
         return self._session.locate(self._pusher.step_of(self._session.record.count.updates))
 
     def _show(self) -> dict[str, Any]:
@@ -193,10 +202,10 @@ class Reader:
         return (session.show() or {}) if session.is_open else session.client.show(name)
 
     def _lacks(self, profile: str | None) -> bool:
-        """Whether a read of this profile must return the model's own weights.
+        """Whether the daemon has no values for this profile yet, so that a read must return the model's weights.
 
-        That is only possible before the resume decision, if the job is not registered or the stored run lacks the
-        profile.
+        This can only happen before emad has decided whether the job resumes the stored run. Either the job is not
+        registered with the daemon, or the stored run does not have this profile.
         """
         session = self._session
         if not session.record.is_undecided or self.is_interrupting():
@@ -238,17 +247,17 @@ class Reader:
     def _profile_names(self, shown: Mapping[str, Any]) -> list[str]:
         """Returns the names of the profiles to save.
 
-        For this job's own run they include those that only the daemon knows: the components of a bias-corrected EMA,
-        and profiles that were added with emactl.
+        If the daemon's run is known to belong to this job, they include profiles that the script did not configure: the
+        internal ones from which a bias-corrected EMA is computed, and those that were added with emactl.
         """
         own = list(self._session.profiles(rules=()))
         kept = [row["name"] for row in shown.get("profiles", ()) if row["has_version"]]
         return list(dict.fromkeys([own[0], *kept])) if self._session.record.is_own else own
 
     def _shown(self) -> dict[str, Any]:
-        """Returns the daemon's description of the run if that is this job's, or else an empty dict.
+        """Like _show(), but flushes first, and returns {} unless the daemon's run is known to belong to this job.
 
-        The reply lists all tensors and can be large, so request it only once per saved state.
+        The reply lists all tensors and can be large, so call this only once for each state that is saved.
         """
         if not self._session.record.is_own:
             return {}
@@ -260,9 +269,9 @@ class Reader:
         count, step = self._session.record.count, versions[main].step
         is_count_off = self._is_in_handler() and step and pusher.step_of(count.updates) != step
         if is_count_off:
-            # A signal handler is saving, and the update count does not match the values that were read. Either the
-            # interrupted update was applied but not yet counted, or some rank has not pushed the last update. Correct
-            # the saved count.
+            # A signal handler is saving, and the update count does not match the step of the values that were read. If
+            # the step is ahead, the interrupted update was applied but not yet counted. If it is behind, some rank has
+            # not pushed the last update, so save the last count before that push was due.
             count = count._replace(updates=step if step > count.updates else step + pusher.every.value - 1)
         counters = {name: (version.updates, version.calls) for name, version in versions.items()}
         lineage = (shown or (self._show() if self._session.is_open else {})).get("lineage", "")
@@ -277,7 +286,8 @@ class Reader:
             version = Version(view.version, view.step, view.updates, calls, "cadence=" in metadata["emad.schedule"])
             if version[:2] != known:
                 values: Tensors = view.state_dict()
-                # The daemon gets newly added tensors only with the next update, so take them from the model.
+                # With resume="adapt", the model may have tensors that the stored run lacks or has in another shape. The
+                # daemon gets them only with the first update after registering, so until then use the model's.
                 if session.trainer is not None and view.version <= session.trainer.version:
                     values = session.source.completed(values, lambda: self._dropped(profile))
                 with torch.no_grad():
@@ -335,7 +345,10 @@ class Reader:
         await_step(session.client, session.name, min(steps), timeout, self._is_rolled_back)
 
     def _is_rolled_back(self) -> bool:
-        """Whether rank 0 has rolled the run back to before this DDP replica's latest step, as by loading a state."""
+        """Whether rank 0 has rolled the run back, e.g. by calling load_state_dict().
+
+        This DDP replica must then stop waiting for its latest step, which the daemon will not publish.
+        """
         topology = self._session.topology
         if not topology.follows or topology.replicas is None:
             return False
@@ -366,7 +379,8 @@ class Reader:
         session, patience = self._session, None
         warning_due = time.monotonic() + session.client.timeout
         while timeout is None and self._may_wait_for_peers():
-            # Flush with a short timeout. If the daemon itself hangs, the request in _late_ranks() raises.
+            # Flush with a short timeout, and then check which ranks are late. A hung daemon cannot keep this loop
+            # going, because the request that _late_ranks() sends to it would raise.
             with contextlib.suppress(TimeoutError):
                 return self._flush(session.client.timeout / 10)
             late, patience = self._late_ranks(), patience or Patience(OTHERS_SECONDS)

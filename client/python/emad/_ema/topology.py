@@ -30,7 +30,10 @@ class Topology:
     plan: Plan | None = None
     """For a sharded model, which rank has which shard."""
     further: Collection[str] = ()
-    """The names of helper tensors that emad registers besides the model's. With several nodes, one tracks the steps."""
+    """The names of tensors that emad registers in addition to the model's.
+
+    With several nodes there is one, "emad.steps", which reveals whether all nodes have averaged the same steps.
+    """
     replicas: Copies | None = None
     check = ReplicaCheck()
     rank = 0
@@ -51,9 +54,10 @@ class Topology:
         return self.plan is None and self.replicas is None
 
     def finish(self, work: Callable[[], T]) -> T:
-        """Runs `work` so that Ctrl-C cannot leave it half done.
+        """Runs `work`, and runs it again if Ctrl-C interrupts it, so that it is not left half done.
 
-        With several ranks it simply runs `work`: Ctrl-C ends the job, and one rank cannot repeat a collective.
+        With several ranks, `work` is not repeated. It may contain a collective, which one rank cannot repeat alone, and
+        Ctrl-C ends such a job anyway.
         """
         return finish(work) if self.is_alone else work()
 
@@ -66,16 +70,20 @@ class Topology:
         return work()
 
     def share(self, values: Tensors) -> tuple[Tensors, Sequence[str]]:
-        """Copies values into memory that the processes of a node share. This is a collective.
+        """Copies `values` into memory that the processes of a node share. This is a collective.
 
-        Returns the values of all these processes, and the address at which others can map this process's copy.
+        Returns (tensors, address). For a sharded model, the tensors include the shards of the node's other ranks. Under
+        DDP only the rank that pushes makes a copy, which the other ranks can map by passing the address to
+        shared_copy.attach(). A single process copies nothing.
         """
         return {}, ()
 
     def share_start(self, weights: Tensors) -> Tensors | None:
-        """Like share(), for the model's weights at the time when the EMA is constructed.
+        """Copies the model's weights into shared memory when the EMA is constructed, and returns the copy.
 
-        DDP replicas get rank 0's copy, or None if it has been freed.
+        Under DDP only the first rank at each daemon makes a copy. The other ranks map that copy, or get None if it has
+        already been freed. The result is empty for a single process, and for a model that is sharded over several
+        nodes.
         """
         return {} if self.has_other_nodes else self.share(weights)[0]
 
@@ -84,16 +92,20 @@ class Topology:
         return max(self.gather("every", mine))
 
     def first_step(self, mine: FirstStep) -> FirstStep:
-        """Returns the first training step's memory need, as reported to the daemon. This is a collective."""
+        """Returns the memory to report to the daemon as needed by the first training step. This is a collective.
+
+        `mine` is what this process will allocate for gradients and optimizer state.
+        """
         return mine
 
     def registered(self, trainer: EngineTrainer, timeout: float) -> None:
         """Called each time the job has registered with the daemon."""
 
     def take_over(self, client: Client, name: str, resume: str, latest: int | None) -> bool:
-        """Finds the stored run's shards on all nodes, and returns whether one is lost. This is a collective.
+        """Reshards the stored run to fit this job, if necessary. This is a collective.
 
-        Raises ManifestError if the run is sharded differently.
+        Returns True if a shard of the stored run is lost, so that a new EMA has to start. Raises ManifestError if the
+        run is sharded differently and cannot be resumed.
         """
         return False
 
@@ -157,13 +169,16 @@ class Sharded(Topology):
         return result
 
     def first_step(self, mine: FirstStep) -> FirstStep:
-        """Returns the mean over the node's ranks. The daemon assumes equal needs, but pipeline stages differ."""
+        """Returns the memory that the first training step allocates, averaged over this node's ranks.
+
+        The daemon multiplies one rank's value by the number of ranks, but pipeline stages allocate different amounts.
+        """
         node = self.plan.attributes[MARK]["node"]
         here = [other for its_node, other in self.gather("the first step", (node, mine)) if its_node == node]
         return FirstStep(*(sum(parts) // len(here) for parts in zip(*here)))
 
     def registered(self, trainer: EngineTrainer, timeout: float) -> None:
-        # A new registration makes the daemon forget that other nodes have shards, so notify it again.
+        # Tell the daemon that other nodes hold shards of this EMA. It forgets this whenever the job registers anew.
         if self.has_other_nodes:
             self.together(lambda: together.begin(self.plan, trainer, timeout), "register its part of the model")
 

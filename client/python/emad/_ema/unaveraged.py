@@ -44,17 +44,20 @@ _MODULE_ATTRIBUTES = frozenset(vars(torch.nn.Module()))
 
 @dataclass(frozen=True)
 class Choice:
-    """Exceptions to the default, which registers all tensors except quantized ones. All names are canonical."""
+    """Exceptions to the rule that all tensors except quantized ones are registered with the daemon.
+
+    Tensor names are given without the parts that wrappers add, such as "module." and "_orig_mod.".
+    """
 
     left_out: frozenset[str] = frozenset()
     """Tensors that are not sent to the daemon. State dicts get the model's values for them."""
     omitted: Mapping[str, bool] = field(default_factory=dict)
-    """Quantized tensors that some profile drops. The value is True if the main profile drops the tensor.
+    """Maps each quantized tensor that at least one profile drops to whether the main profile drops it.
 
-    Only the main profile's state dict can contain such a tensor.
+    The main profile's state dict includes the tensor if the value is False. Those of other profiles never do.
     """
     stored: frozenset[str] = frozenset()
-    """Quantized tensors whose raw bytes are in the stored run, because an earlier release registered them."""
+    """Quantized tensors that are registered after all, because an earlier emad release stored them in the run."""
 
 
 def infinite_buffers(found: Places, options: Options) -> dict[str, bool]:
@@ -70,12 +73,14 @@ def choose(
     found: Places, options: Options, infinite: Mapping[str, bool], teacher: Collection[str],
     known: Callable[[], Collection[str]],
 ) -> Choice:  # fmt: skip
-    """Chooses the tensors to register. A run from an earlier release keeps the tensors that it has.
+    """Chooses the tensors to register with the daemon.
+
+    Earlier emad releases chose differently. To resume a run that they stored, this chooses the tensors that it has.
 
     Args:
         found: All tensors of the model.
         options: The user's options.
-        infinite: The buffers that were not finite at the start, each with whether the daemon would refuse it.
+        infinite: Maps each buffer that held NaN or infinity at the start to whether the daemon would refuse it.
         teacher: The tensors of a frozen `teacher_model`, which earlier releases left out.
         known: Returns the stored run's tensor names. That loads the run, so it is called only if necessary.
     """
@@ -111,7 +116,8 @@ def following(places: Iterable[Place], averaged: Collection[str]) -> list[Place]
     """Returns the tensors that are not in `averaged`. A tied weight is averaged if any of its names is."""
     tensors = [(place, tensor) for place in places if (tensor := place.found()) is not None]
     ids = {id(tensor) for place, tensor in tensors if name_of(place) in averaged}
-    # A run of an earlier release may hold the bytes of a quantized tensor, which are useless without its scales.
+    # Treat a packed (quantized) tensor as unaveraged even if it is in `averaged`. Earlier emad releases stored its raw
+    # bytes in the run, but those are useless without the quantization scales.
     return [place for place, tensor in tensors if id(tensor) not in ids or _is_packed(tensor)]
 
 
@@ -127,9 +133,11 @@ def for_state(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def lacking(places: Sequence[Place], module: torch.nn.Module | None, why: str) -> dict[str, Any]:
-    """Returns the run attribute ``emad.lacks``, which describes the unaveraged `places` and the module's extra state.
+    """Describes the state_dict entries that the daemon lacks: the tensors at `places` and the module's extra state.
 
-    The result is empty if nothing is missing. `why` is the reason to report, unless some tensors are quantized.
+    The result is stored with the run as ``emad.lacks``, so that readers can be warned. It has the number of entries,
+    the first one's name and a reason, or is empty if nothing is missing. The reason is `why`, unless some of the
+    tensors are quantized.
     """
     quantized = [place for place in places if is_unreadable(place.raw())]
     extra = () if module is None else with_extra_state(module)
@@ -165,10 +173,11 @@ def base_entries(module: torch.nn.Module, keys: Iterable[str]) -> set[str]:
 
 
 def scales_in(module: torch.nn.Module, keys: Iterable[str]) -> dict[str, bool]:
-    """Returns the keys of base_entries() that are neither parameters nor buffers, such as quantization scales.
+    """Returns those `keys` of quantized layers that are neither parameters nor buffers, such as quantization scales.
 
-    Each maps to whether it is nested under a tensor's key, like "weight.absmax". Callers use this to save the same keys
-    as earlier releases, or older distributed checkpoints would not load.
+    Each key maps to True if it is nested under a tensor's key, like "weight.absmax", and to False otherwise. Callers
+    use this to save exactly the keys that earlier emad releases saved, because a distributed checkpoint cannot be
+    loaded into a state dict that has additional keys.
     """
     names = {key: without_fabric(canonical_name(key)) for key in base_entries(module, keys)}
     own = set(map(name_of, Places(module).all)) if names else set()
@@ -177,9 +186,9 @@ def scales_in(module: torch.nn.Module, keys: Iterable[str]) -> dict[str, bool]:
 
 
 def pairs_of(own: Iterable[Place], target: Places) -> list[tuple[Place, Place]]:
-    """Returns (target's place, model's place) for each model tensor in `own` that the target has under the same name.
+    """Pairs each of the model's tensors in `own` with the tensor of the same name in `target`.
 
-    Tensors that the two modules share are skipped.
+    Returns (place in the target, place in the model) tuples. Tensors that the two modules share are skipped.
     """
     theirs = {name_of(place): place for place in target.all}
     passing = {name_of(place): place for place in target.passing}
@@ -190,7 +199,8 @@ def pairs_of(own: Iterable[Place], target: Places) -> list[tuple[Place, Place]]:
             continue
         if there.raw() is value:
             continue
-        # A non-persistent buffer may be a cache whose size the layer remembers, so its shape must not change.
+        # Copy into a non-persistent buffer only if the shapes match. It may be a cache, such as a rotary embedding
+        # table, whose length the layer also keeps in an attribute that is not copied.
         if name_of(here) in theirs or there.raw().shape == value.shape:
             pairs.append((there, here))
     return pairs
@@ -200,7 +210,8 @@ class Carrier:
     """Copies the model's unaveraged tensors into other modules."""
 
     def __init__(self) -> None:
-        # Per target layer, the marks_of() both sides after a quantized tensor was copied. Unchanged ones are skipped.
+        # Maps a target layer and the name of a quantized tensor to the ids and version counters that the target's and
+        # the model's tensor had after the last copy. If those are unchanged, the tensor is not copied again.
         self._copied: weakref.WeakKeyDictionary[Any, dict[str, Any]] = weakref.WeakKeyDictionary()
 
     def carry(self, model: torch.nn.Module | None, own: Sequence[Place], target: torch.nn.Module) -> None:

@@ -40,17 +40,25 @@ def counts_of(library: ctypes.CDLL, trainer: c_void_p, timeout_ms: int = 0) -> C
 
 
 class Missed:
-    """Counts the updates of one EMA that were not averaged, summed over all emad Trainers that have fed it."""
+    """Counts the updates of one EMA that were not averaged.
+
+    A "trainer" is an emad.Trainer, the object that pushes weights to the daemon. An EMA may use several, one after
+    another, and each has its own counts.
+    """
 
     def __init__(self, name: str) -> None:
         self.name = name
         self._total = Counts()  # The sum over all closed trainers.
-        self._skipped = 0  # The updates that closed trainers skipped because the daemon lagged.
+        # The number of updates that were skipped because the daemon lagged, summed over all closed emad.Trainers.
+        self._skipped = 0
         self._refused = 0  # The current trainer's refusal count at the last check.
         self._quiet = _QUIET_UPDATES  # The number of updates since the last refusal.
 
     def warn_refused(self, refused: int, cause: Callable[[], str]) -> None:
-        """Warns if the daemon has begun to refuse updates. Call it after each update. `refused` is Counts.guarded."""
+        """Warns if the daemon has begun to refuse updates. Call it after each update.
+
+        `refused` is the number of the current emad.Trainer's updates that were refused in whole or in part so far.
+        """
         if refused <= self._refused:
             self._quiet += 1
             return
@@ -65,7 +73,7 @@ class Missed:
         self._refused, self._quiet = refused, 0
 
     def add(self, counts: Counts, skipped: int = 0) -> None:
-        """Adds to the totals, such as the final counts of a trainer that has been closed."""
+        """Adds `counts` and `skipped` to the totals that log_total() reports, e.g. when an emad.Trainer closes."""
         self._total = Counts(*map(operator.add, self._total, counts))
         self._skipped += skipped
         self._refused = 0

@@ -20,7 +20,10 @@ Pieces = Mapping[str, Union[Piece, "list[Piece]"]]
 
 
 def listed(pieces: Pieces) -> dict[str, list[Piece]]:
-    """Returns the entries of `pieces` that are lists, which means that the rank has several pieces or none."""
+    """Returns the entries of `pieces` whose value is a list of Pieces instead of a single Piece.
+
+    A list is used for a tensor of which this rank has several slices, or none.
+    """
     return {
         name: boxes
         for name, boxes in pieces.items()

@@ -1,8 +1,11 @@
-"""Asks the daemon to undo a job's changes to a run if the job ends without an update, edit or score.
+"""Asks the daemon to undo a job's changes to a stored run, unless the job goes on to update, edit or score the EMA.
 
-Most changes wait for the job's first update, but two cannot. flush() must publish a loaded state to other processes.
-And if the stored run has another tensor layout or other profiles, a job must convert it before it can register. Daemons
-before 0.2.0 cannot undo, so the replaced run stays archived.
+For example, a job that loads an old checkpoint only to evaluate it must not roll back the stored run for good.
+
+emad postpones most changes until the job's first update, but two cannot wait. First, flush() must publish a loaded
+state to other processes. Second, a job cannot register until it has converted a stored run that has another tensor
+layout or other profiles. Daemons before 0.2.0 cannot undo these changes, so the run that the job replaced stays in
+their archive.
 """
 
 from __future__ import annotations
@@ -30,27 +33,29 @@ from ..session import Session
 from .messages import rollback_command
 from .names import await_leaving
 
-# These errors can be ignored, because the daemon performs the undo anyway, if necessary after its restart.
+# Errors that mean that the daemon did not answer. They can be ignored when the job ends, because the daemon restores
+# the run without being asked, if necessary after it restarts.
 _NO_ANSWER = ClosedError, AwayError, ShutdownError, TimeoutError
 
 _log = logging.getLogger("emad")
 
 
 class _Note(NamedTuple):
-    """This process's record of a pending undo at the daemon."""
+    """What this process remembers about its request that the daemon restore a run when the job ends."""
 
     run: str = ""
-    """The id of the run that the name had before the job changed it."""
+    """The id of the run to restore: the one that was stored under the EMA's name before the job changed anything."""
     failure: Error | None = None
     """The error, if the request to record the undo failed."""
 
 
-# The pending undos by name. They outlive an EMA, because a loop over checkpoints may create one EMA for each.
+# Maps a run's name to the undo that is pending for it. This is global because an undo can outlive an EMA object: a
+# script that evaluates checkpoints in a loop may create a new EMA for each of them.
 _notes: dict[str, _Note] = {}
 
 
 class Undo:
-    """Requests, cancels and reports the undo for one EMA."""
+    """Asks the daemon to restore the stored run when the job ends, cancels that request, or logs its outcome."""
 
     def __init__(self, session: Session) -> None:
         self._session = session
@@ -64,7 +69,11 @@ class Undo:
 
     @contextlib.contextmanager
     def holding(self) -> Iterator[None]:
-        """Postpones the undo until the with block ends, even if the job unregisters. Call begin() inside the block."""
+        """Keeps the daemon from undoing changes during the with block. Call begin() inside the block.
+
+        Normally the daemon restores the stored run as soon as the job unregisters, which the job may have to do
+        temporarily while it changes the run.
+        """
         try:
             yield
         finally:
@@ -72,7 +81,11 @@ class Undo:
             self._release()
 
     def begin(self, is_provisional: bool) -> None:
-        """Asks the daemon to record the current run for an undo. Call it before changing the runs under the name."""
+        """Asks the daemon to remember the runs under the EMA's name, so that it can restore them when the job ends.
+
+        Call it before changing those runs. `is_provisional` says whether the coming change should be undone. If an undo
+        is already pending, it covers the change either way.
+        """
         session, trainer = self._session, self._session.trainer
         is_undoable = not self._is_cancelled and (is_provisional or self.is_due)
         if not is_undoable:
@@ -86,26 +99,31 @@ class Undo:
             _notes[session.name] = note._replace(failure=error)
 
     def cancel(self, is_update: bool) -> None:
-        """Makes the changes permanent, because the job updates, edits or scores the EMA."""
+        """Cancels the undo, so that this job's changes to the stored run become permanent.
+
+        Call it when the job updates (`is_update=True`), edits or scores the EMA.
+        """
         session = self._session
         if self.is_due and session.record.phase is not Phase.DISPLACED:
             with contextlib.suppress(Error):
                 if session.trainer is not None and not is_update:
-                    # After an outage, this reconnects and makes the loaded run the current one again.
+                    # If the connection was lost, the daemon may already have undone the job's load. Flushing
+                    # reconnects, and makes the run that the job loaded the current one again.
                     session.trainer.flush_quietly()
             with contextlib.suppress(Error):
-                # An update need not wait for the reply, because its push also cancels the undo.
+                # For an update, do not wait for the reply (timeout 0). The daemon also cancels the undo when it
+                # receives the update's weights.
                 undo_calls.cancel(session.client, session.name, 0 if is_update else None)
             _notes.pop(session.name, None)
         self._finalizer.detach()
         self._is_cancelled = True
 
     def hand_over(self) -> None:
-        """Leaves the undo to another EMA in this process, which has taken the name."""
+        """Keeps this EMA from triggering the undo, because another EMA in this process has taken over the run name."""
         self._finalizer.detach()
 
     def finish(self) -> None:
-        """Lets the undo happen now, because the job ends or releases the name."""
+        """Triggers a pending undo now. Call it when the EMA is closed, or frees its run name for other jobs."""
         self._finalizer()
 
     def _release(self) -> None:
@@ -116,7 +134,10 @@ class Undo:
             self._is_holding = False
 
     def _schedule(self) -> None:
-        """Arranges to log the undo's outcome at finish(), at garbage collection of the EMA, or at process exit."""
+        """Installs a finalizer that unregisters the job, which triggers the undo, and logs whether the undo worked.
+
+        The finalizer runs in finish(), when the EMA is garbage-collected, or at process exit.
+        """
         session, trainer, before_close = self._session, self._session.trainer, self._session.before_close
         has_outcome = trainer is not None and not trainer.is_closed and self.is_due
         if trainer is None or not has_outcome:

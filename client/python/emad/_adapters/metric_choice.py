@@ -33,7 +33,8 @@ def is_counter(name: str) -> bool:
         return True
     if _TIMING.search(words):
         return True
-    # "total_loss" and "bits_per_token" match _COUNTER too. Exclude names that contain a well-known quality metric.
+    # _COUNTER also matches quality metrics such as "total_loss". So a name is a counter only if guess() finds no
+    # well-known metric in it, in which case guess() returns EMAD_SCORE_BY_NAME.
     return bool(_COUNTER.search(words) and _scores.guess(name) == EMAD_SCORE_BY_NAME)
 
 

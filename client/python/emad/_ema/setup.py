@@ -45,7 +45,10 @@ class Setup:
     has_own_function: bool = False
     is_callback: bool = False
     is_always_replicated: bool = False
-    """Whether all ranks share the EMA even without a name. The script creates it before wrapping the model in DDP."""
+    """Whether all ranks share one EMA, even if it has no name and the model has no DDP wrapper.
+
+    This is set for timm's ModelEmaV3, which scripts create before they wrap the model in DDP.
+    """
     shadow: torch.nn.Module | None = None
     """A module that the user supplies to hold the EMA. The EMA starts from its values."""
 
@@ -60,7 +63,8 @@ def open_session(source: WeightSource, options: Options, setup: Setup) -> Sessio
     def daemon() -> tuple[int, Collection[str]]:
         """Returns the daemon's instance id and the stored run's tensor names.
 
-        It is called inside a collective, so that all ranks fail if one cannot connect.
+        This is a callback so that Plan() can catch a connection error and send it to the other ranks. All ranks then
+        raise, and none is left waiting in a collective.
         """
         instance = connect().ping().instance
         with contextlib.suppress(NoModelError):
@@ -80,7 +84,8 @@ def open_session(source: WeightSource, options: Options, setup: Setup) -> Sessio
         placement = _placement(source, options, setup, daemon) if isinstance(source, ModuleSource) else None
         split = None if placement is not None else _split(source, setup)
         if isinstance(source, ModuleSource) and _is_sharded(source, options, split, placement):
-            with contextlib.suppress(Error):  # Plan() below raises the same error on all ranks.
+            # If daemon() fails here, ignore it. Plan() below calls it again, and raises the error on all ranks.
+            with contextlib.suppress(Error):
                 source.choose(lambda: daemon()[1])
             places = source.all_places(source.module)
             plan = Plan(places, options.group, default_name(source.kind), daemon, split, placement)
@@ -121,9 +126,10 @@ def _refuse_single_stage(source: ModuleSource, options: Options) -> None:
 
 
 def _placement(source: ModuleSource, options: Options, setup: Setup, daemon: Daemon) -> Placement | None:
-    """Sets `source.placement`, which locates a Megatron model's shards in the whole model.
+    """For a Megatron model, sets `source.placement` to the positions of this rank's shards in the whole model.
 
-    Returns the placement if the ranks can share one EMA of the whole model, which requires that all use the same name.
+    Returns that placement if the ranks can share one EMA of the whole model, and otherwise None. To share one, all
+    ranks must give the EMA the same name, or pass a `group` that contains all ranks.
     """
     is_megatron = not setup.is_callback and is_distributed() and is_placeable(source.module)
     if not is_megatron or is_spread(source.module):
@@ -183,7 +189,8 @@ def _replica_group(source: WeightSource, options: Options, setup: Setup) -> Any:
     # Flat shards have the same shapes on all ranks, but they are not replicas.
     if any(map(is_flat_shard, source.parameters())):
         return None
-    # Without a name, ranks share an EMA only if a DDP wrapper guarantees equal weights and their schedules are equal.
+    # Ranks share an EMA if they have the same `key`, which is normally the EMA's name. An unnamed EMA uses its schedule
+    # as the key, but only if a DDP wrapper guarantees that the ranks have equal weights.
     key = options.name or (setup.schedule.specification if is_replicated(source.parameters()) else None)
     if not isinstance(source, ModuleSource):
         return replicas_of(key, source.shapes())

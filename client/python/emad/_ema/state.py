@@ -25,8 +25,8 @@ KEY = "emad"
 
 LOADS_ONLY_TENSORS = torch.__version__.startswith("2.3.")
 """Whether torch.distributed.checkpoint.load() fills only the tensors of a plain dict, and no numbers or strings."""
-# The `_metadata` key for a fingerprint of the state dict's tensors. A mismatch shows that a checkpoint was loaded into
-# them in place.
+# The `_metadata` key under which store() records a fingerprint of the state dict's tensors, on PyTorch 2.3 only. If the
+# tensors no longer match it, a checkpoint was probably loaded into them in place, without its update count.
 _TEMPLATE = "emad.template"
 
 Values = Mapping[str, Any]
@@ -58,13 +58,20 @@ class Header:
     profile: str
     """The name of the main profile."""
     counters: Mapping[str, tuple[int, float]]
-    """Each profile's (updates, calls). `calls` is the schedule's position, in which updates count by their weight."""
+    """Each profile's (updates, calls).
+
+    `calls` is the position in the decay schedule. It can differ from `updates`, because update(weight=w) advances the
+    schedule by w.
+    """
     runs: tuple[str, ...] = ()
     """The run's id at the daemon of each node."""
     origins: tuple[str, ...] = ()
     """The run's original id on each node. Unlike `runs`, these stay the same when the run is rolled back."""
     lineage: str = ""
-    """The run's branch history at this node's daemon. Together with `step` it identifies the version."""
+    """The run's history of rollbacks and resumes at this node's daemon. See proto/util/lineage.h.
+
+    After a rollback, two different EMAs can have the same `step`. The lineage tells them apart.
+    """
     name: str = ""
     """The run's name. Unlike its ids, the name stays the same when the run moves to another state directory."""
 
@@ -87,13 +94,16 @@ class State:
     """The tensors of the main profile."""
     updates: int | None = None
     calls: float | None = None
-    """The schedule's position, if it differs from the update count."""
+    """The position in the decay schedule, if it differs from `updates`, as it does after update(weight=0.5)."""
     header: Header | None = None
     """None for states that were saved by third-party classes or by earlier releases."""
     others: Mapping[str, Values] = field(default_factory=dict)
     """The values of the other profiles, by profile name."""
     is_as_saved: bool = True
-    """Whether `values` is in the format of the model's own state_dict(). `others` always uses attribute paths."""
+    """Whether `values` is in the format of the model's own state_dict(), whose hooks may rename or convert tensors.
+
+    If False, the keys are plain attribute paths, such as "encoder.fc.weight". Those of `others` always are.
+    """
     is_strict: bool = True
     """If False, tensors that the state lacks take the model's values."""
     placement: str = ""
@@ -116,8 +126,9 @@ class Incoming:
 
 def extras_of(state: State) -> dict[str, Any]:
     """Returns the data that emad adds to a state dict, in types that torch.load(weights_only=True) accepts."""
-    # With several profiles, these entries become keys of the state dict, and a new key would keep older distributed
-    # checkpoints from loading. So the placement then goes into the header's JSON.
+    # With several profiles, the returned dict is saved under a key of the state dict, and torch.distributed.checkpoint
+    # then requires each of its entries to be in the checkpoint. Older checkpoints have no "placement" entry, so in that
+    # case put the placement inside the "header" string.
     placement = {"placement": state.placement} if state.placement else {}
     return {
         **({} if state.others else placement),
@@ -130,8 +141,8 @@ def extras_of(state: State) -> dict[str, Any]:
 def with_extras(values: Values, updates: int | None, calls: float | None, extras: Mapping[str, Any] | None) -> State:
     """Builds a State from values and the result of extras_of().
 
-    `extras` is ignored if its update count differs from `updates`. It is then stale: a checkpoint was loaded into an
-    existing state dict, and replaced everything but its `_metadata`.
+    `extras` is ignored as stale if its update count differs from `updates`. That happens when a checkpoint is loaded in
+    place into an existing state dict: the entries are overwritten, but `_metadata` keeps the old extras.
     """
     if not extras or updates not in (None, extras["updates"]):
         return State(values, updates, calls)
@@ -163,9 +174,10 @@ def with_unlisted(state: State) -> State:
 
 
 def store(layout: MutableMapping[str, Any], carrier: Any, state: State, tensors: Iterable[Any]) -> None:
-    """Adds the result of extras_of() to `layout`, a state dict whose readers ignore unknown keys.
+    """Saves extras_of(state) in the state dict `layout`, whose readers must ignore unknown keys.
 
-    With a single profile it goes into the `_metadata` of the OrderedDict `carrier` instead of a key.
+    With several profiles, the extras go into `layout["emad"]`. With one profile, they go into `carrier._metadata`,
+    along with a fingerprint of `tensors`. `carrier` is an OrderedDict: either `layout` itself or one inside it.
     """
     if LOADS_ONLY_TENSORS:
         tensors = list(tensors)

@@ -143,7 +143,7 @@ def _facts_add(loaded: Loaded, state: Mapping[str, Any], name: str) -> None:
         values = {ours: schedule[theirs] for theirs, ours in keys.items() if theirs in schedule}
         loaded.schedule = specification("k-diffusion", **values)
     decay = getattr(state.get("args"), "model_ema_decay", None)
-    # DeiT saves timm's ModelEma in this way.
+    # DeiT saves timm's ModelEma as a plain state_dict under "model_ema", and its decay as `args.model_ema_decay`.
     is_model_ema = loaded.kind == "state-dict" and name == "model_ema"
     if is_model_ema and decay is not None:
         loaded.schedule = f"timm:decay={float(decay)!r}"
@@ -171,7 +171,8 @@ def _mmengine_read(state: Mapping[str, Any]) -> Loaded | None:
         return None
     names = [name[len("module.") :] for name in other if str(name).startswith("module.")]
     prefixes = [name[: -len(names[0])] for name in weights if names and name.endswith(names[0])]
-    # If only a submodule is averaged, its path is the shortest prefix that fits all names.
+    # The EMA may cover only a submodule, whose keys in 'state_dict' then have a prefix such as "backbone.". Take the
+    # shortest prefix with which all of the EMA's names are found in 'state_dict'.
     fitting = (one for one in sorted(prefixes, key=len) if all(one + name in weights for name in names))
     prefix = next(fitting, None)
     beside = {} if prefix is None else {name: weights[prefix + name] for name in names}
@@ -188,9 +189,10 @@ def _mmengine_read(state: Mapping[str, Any]) -> Loaded | None:
 
 
 def _is_exchanged(state: Mapping[str, Any], beside: Mapping[str, Any]) -> bool:
-    """Returns whether mmengine's EMAHook swapped the EMA and the raw weights, for EMA classes other than mmengine's.
+    """Returns whether mmengine's EMAHook has swapped the tensors, so that 'state_dict' holds the EMA.
 
-    `beside` holds the tensors of 'state_dict' that have the same names as those in 'ema_state_dict'.
+    This is needed only if the hook was used with an EMA class from outside mmengine. `beside` holds the tensors of
+    'state_dict' that have the same names as those in 'ema_state_dict'.
     """
     other, meta = state["ema_state_dict"], state["meta"] if isinstance(state.get("meta"), Mapping) else {}
     own, metadata = [value for name, value in other.items() if str(name).startswith("module.")], metadata_of(other)
@@ -200,7 +202,8 @@ def _is_exchanged(state: Mapping[str, Any], beside: Mapping[str, Any]) -> bool:
         return is_beside
     if "message_hub" in state or "mmengine_version" in meta:
         return True
-    if beside and "iter" in meta:  # mmengine writes "iter", but so do other programs, so only warn.
+    # "iter" suggests a checkpoint of mmengine, but other programs write that key too. So assume no swap, and warn.
+    if beside and "iter" in meta:
         _log.warning("'ema_state_dict' was taken. If mmengine's hook has saved it, key='state_dict' (--key) is the EMA")
     return False
 
@@ -240,7 +243,8 @@ def _marked_read(weights: Mapping[str, torch.Tensor]) -> Loaded | None:
 
 def _left_out(weights: Iterable[str], averaged: Collection[str]) -> list[str]:
     """Returns the names in `weights` that look like parameters but have no EMA."""
-    # To tell parameters from buffers, check whether a name ends like one that has an EMA, such as in "weight".
+    # A state_dict does not mark which tensors are parameters. Assume that a name is one if its last component, such as
+    # "weight" or "bias", also occurs among the averaged names. That leaves out buffers such as "running_mean".
     kinds = {str(name).rpartition(".")[2] for name in averaged}
     return [name for name in weights if name not in averaged and str(name).rpartition(".")[2] in kinds]
 
@@ -369,7 +373,7 @@ def beside_weights(state: Mapping[str, Any], from_lightning: bool, key: str = ""
         return loaded
     found: dict[str, tuple[str | None, Loaded]] = {}
     for prefix, part in attributes.items() if others else ():
-        # Some layout always matches: that of another library's EMA class, or else that of plain tensors.
+        # If `part` is not in the format of a known EMA class, the last layout accepts it as a plain dict of tensors.
         layout = next(one for one in LAYOUTS if one.matches(part))
         loaded = layout.read(part, None)
         loaded.kind = "lightning"
@@ -377,7 +381,8 @@ def beside_weights(state: Mapping[str, Any], from_lightning: bool, key: str = ""
         is_trusted = is_sure and from_lightning
         own: str | None = without_mark(prefix)
         if not have_names(shapes, loaded.tensors, str(own)):
-            # A small module with an unusual name may be an ordinary layer, such as an attention block called EMA.
+            # A submodule can have "ema" in its name and yet be an ordinary layer, such as an attention block called
+            # EMA. So search further for its weights only if its name is in _KEYS or it holds enough of the tensors.
             is_large = is_sure or len(part) * _LEAST_PART >= len(state)
             if is_large:
                 loaded.tensors = name_by(loaded.tensors, others)
@@ -425,9 +430,10 @@ def _beside_averages(weights: Iterable[str], averages: Collection[tuple[str | No
 
 
 def _together(found: Mapping[str, tuple[str | None, Loaded]], others: Iterable[str], key: str) -> Loaded:
-    """Combines the EMAs of several submodules into one.
+    """Merges the EMAs in `found`, each of which is stored in a submodule, into one EMA of the model.
 
-    If there is one EMA of a whole model, its keys are unchanged. Per-layer EMAs get their layer's prefix added.
+    A single EMA that covers the whole model keeps its keys. Otherwise, each key gets the prefix of the layer that was
+    averaged, so that "weight" in "conv1_ema" becomes "conv1.weight".
     """
     prefixes = [str(own) for own, _ in found.values()]
     if len(set(prefixes)) < len(found):
@@ -436,7 +442,8 @@ def _together(found: Mapping[str, tuple[str | None, Loaded]], others: Iterable[s
             f"it holds several averages of the same weights: {key}strip= (--strip) takes one of {listed}"
         )
     (first, (own, loaded)), *more = found.items()
-    # The EMA covers a single layer if it has a top-level "weight" or is named `.ema`, and the model has other weights.
+    # Decide whether the first EMA covers just one layer. It does if it looks like a layer (it is stored as "conv1.ema",
+    # say, or directly holds a "weight") and the model also has weights outside that layer.
     is_layer = (first.endswith(".ema.") or "weight" in loaded.tensors) and not all(
         name.startswith(str(own)) for name in others
     )
@@ -468,7 +475,10 @@ def among_weights(tensors: Mapping[str, torch.Tensor], from_lightning: bool = Fa
 
 
 def _check_one(tensors: Mapping[str, Any], key: str = "") -> None:
-    """Raises ArgumentError if there are several ema_pytorch EMAs. `key` is the `key=` argument to quote."""
+    """Raises ArgumentError if `tensors` holds several EMAs of the ema_pytorch library.
+
+    `key` is text such as "key='ema', ", which the error message includes in the arguments that it suggests.
+    """
     several = [name[: -len("initted")] for name in map(str, tensors) if name.endswith(".initted")]
     if len(several) > 1:  # This is ema_pytorch's PostHocEMA, or a list of EMAs.
         raise ArgumentError(
@@ -529,7 +539,11 @@ def part(state: Mapping[str, Any], key: str) -> Any:
 
 
 def by_name(part: Any) -> Mapping[str, Any]:
-    """Returns the items of a dict or list by string key. For mmcv, the extra key "ema_" selects the "ema_" copies."""
+    """Returns the items of a dict or list, with their keys or indices as strings.
+
+    An mmcv state_dict holds each weight twice, as "conv.weight" and "ema_conv_weight". For such a dict, the result has
+    an extra item "ema_" with the second copies, so that users can select those with key="state_dict.ema_".
+    """
     if isinstance(part, Mapping):
         inside = {str(key): value for key, value in part.items()}
         return {**inside, "ema_": _mmcv_sides(inside)[1]} if _twins(inside) else inside

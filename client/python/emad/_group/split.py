@@ -1,8 +1,8 @@
 """Detects parameters that DeepSpeed or Megatron split into plain tensors of the same name and shape on all ranks.
 
-The attributes of such a parameter show that it is split, but not where its shard belongs in the full tensor. A Megatron
-model does provide the positions, so its shards form one EMA if all ranks use the same name. In all other cases, each
-shard needs its own EMA.
+The attributes of such a parameter show that it is split, but not where its shard belongs in the full tensor. So each
+shard normally needs its own EMA. The exception is a Megatron model, whose sharded_state_dict() gives the positions. Its
+shards form one EMA if all ranks give the EMA the same name.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from .._ranks.boxes import is_dtensor
 from .._ranks.meeting import warn_if_slow
 from .copies import count_of, is_replicated
 
-# The time to wait for the EMA names of the other ranks, which may create no EMA at all. A rank that arrives later with
-# a conflicting name still gets an error.
+# How long a rank waits for the other ranks to announce the names of their EMAs. The wait is limited because some ranks
+# may never create an EMA. A rank that announces a conflicting name after the timeout still gets an error.
 _WAIT_SECONDS = 30.0
 _POLL_SECONDS = 0.05
 
@@ -91,7 +91,9 @@ def has_one_name(name: str) -> bool:
 
 
 def refuse_early(parameters: Sequence[torch.Tensor], names: Sequence[str] | None, name: str | None) -> None:
-    """Raises if ranks with different shards give their EMAs the same name. For EMAs that contact the daemon later.
+    """Raises if ranks with different shards give their EMAs the same name.
+
+    An EMA that does not register with the daemon in its constructor calls this there, to report the conflict early.
 
     Without Megatron, only expert parameters are checked. A parameter that is marked as tensor-parallel may still turn
     out to be replicated, once the script wraps the model in DDP.
@@ -135,7 +137,10 @@ def refusal(parameter: str, cause: str) -> ArgumentError:
 
 
 def claim(split: Split, name: str | None) -> Any:
-    """Returns the group that shares this rank's EMA, or None. Raises on all ranks if different shards share `name`."""
+    """Claims the EMA name `name` for this rank's shard. Raises on all ranks if different shards claim the same name.
+
+    Returns the process group of the ranks that share this rank's EMA, or None if it is not shared.
+    """
     store, rank = rendezvous.store(), torch.distributed.get_rank()
     if name is None or store is None:
         return split.replicas
@@ -148,7 +153,8 @@ def claim(split: Split, name: str | None) -> Any:
     with warn_if_slow(
         "the EMA of a split model", lambda: f"the names of the other ranks' EMAs, up to {_WAIT_SECONDS:g} s"
     ):
-        # The counter includes earlier launches, because torchrun keeps the store on restart. Hence the modulo.
+        # Wait until every rank has added 1 to the counter `call`. torchrun keeps the store when it restarts the ranks,
+        # so the counter may not have started at 0. Therefore any multiple of the world size means that all are here.
         while store.add(call, 0) % torch.distributed.get_world_size() and time.monotonic() < deadline:
             time.sleep(_POLL_SECONDS)
     if store.add(f"{call}/refused", 0):

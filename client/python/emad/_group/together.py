@@ -34,18 +34,20 @@ class Registration(Protocol):
 
 
 def begin(plan: Plan, trainer: Registration, timeout: float) -> None:
-    """Waits for the daemon to publish the initial EMA, and then notifies it that other nodes hold further shards.
+    """Waits until this node's daemon serves the initial EMA, and then tells the daemon that other nodes hold shards.
 
-    The daemon then keeps its previous version too, because other nodes may lag behind by a step. All ranks must call
-    this. Raises RefusedError if the daemon has rejected the initial weights.
+    From then on the daemon keeps the previous version of the EMA as well as the newest, because other nodes may lag
+    behind by a step. All ranks must call this function. Raises RefusedError if the daemon has rejected the initial
+    weights.
     """
     with warn_if_slow("the average", lambda: trainer.waits_for() or "the daemon of this host"):
         try:
             trainer.flush(max(timeout, _START_SECONDS))
         except TimeoutError:
             trainer.flush()  # keeps waiting as long as the daemon makes progress
-    # STEPS is a hash of the step that is pushed along with the weights, so set it for the resumed step. Otherwise a
-    # node that has rolled back from a later step would not recognize the initial weights.
+    # STEPS is an extra tensor that is pushed with the weights and holds a hash of the step number. Set it to the step
+    # at which the run resumes. After a rollback it could otherwise hold a different step, and the weights would not
+    # be recognized as those of the resumed step.
     plan.begin_step(trainer.last_step)
     trainer.join_ballot(plan.ballot)
 
@@ -71,7 +73,8 @@ def _standing_of(node: str, client: Client, model: str, profile: str, refusal: s
     except SystemCallError as error:
         if error.errno != errno.ENOENT:
             raise
-        # A run that began on a single node gets the STEPS tensor on that node only with its next update.
+        # The daemon has no STEPS tensor, because only multi-node runs push one. If a single-node run was resumed on
+        # several nodes, its original daemon gets the tensor with the next update.
         view = client.view(model, profile, tensors=[], part=True)
     with view:
         steps = tuple(view.tensor(STEPS).tolist()) if STEPS in view else ()
@@ -79,7 +82,9 @@ def _standing_of(node: str, client: Client, model: str, profile: str, refusal: s
 
 
 def choose_step(plan: Plan, client: Client, model: str, profile: str, refusal: str, failure: Exception | None) -> int:
-    """Returns the newest step that all nodes have reached, or this node's own newest if it has dropped that step.
+    """Returns the step at which to read the EMA: the newest step that all nodes have reached.
+
+    If this node's daemon is ahead and no longer has that step, the daemon's own newest step is returned instead.
 
     This is a collective: all ranks must call it. If any rank passes a `failure`, all ranks raise. All ranks warn if a
     daemon has rejected weights, or if the shards have averaged different steps.

@@ -35,10 +35,12 @@ class Watch:
         return [(one.data_ptr(), 0 if one.is_inference() else one._version) for one in self._parameters()]
 
     def written(self, may_wait: bool) -> tuple[bool, float]:
-        """Returns whether any parameter was written since reset(), and the changed ones' fraction of the total size.
+        """Returns (whether any parameter was written since reset(), the fraction of the model that has changed).
 
-        PyTorch does not count writes through `.data`, so values are sampled to find them. For GPU parameters that needs
-        a synchronization, so it is done only if `may_wait` is set or another write was detected.
+        The fraction is by element count, and a parameter with any changed value counts in full.
+
+        Version counters miss writes through `.data`, so a sample of the values is compared too. For GPU parameters that
+        needs a synchronization, so it is done only if `may_wait` is set or marks() has already shown a write.
         """
         parameters, is_marked = self._parameters(), self.marks() != self._marks
         should_sample = is_marked or may_wait or all(one.is_cpu for one in parameters)
@@ -49,9 +51,10 @@ class Watch:
 
 
 def warn_if_kept(name: str, specifications: Iterable[str], updates: int) -> None:
-    """Warns if a schedule is slow to forget the EMA's initial weights. Call it if the script has replaced those.
+    """Warns if a schedule decays so slowly that the EMA will retain its initial weights for a long time.
 
-    `updates` is the update count at which the EMA starts.
+    Call this if the script has replaced the model's weights after creating the EMA, which therefore starts from
+    outdated ones. `updates` is the update count at which the EMA starts.
     """
     if any(_share_of_start(one.partition(";")[0], updates) > _LONG_SHARE for one in specifications):
         text = "Most weights were replaced after the EMA was created. It starts from the old ones, and its decay keeps them for long"

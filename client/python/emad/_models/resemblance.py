@@ -55,7 +55,11 @@ def are_rounded(weights: Sequence[torch.Tensor]) -> bool:
 
 
 def has_16_bits(state: Sequence[torch.Tensor], weights: Sequence[torch.Tensor]) -> bool:
-    """Returns whether `state` has 16-bit tensors, or seems to be upcast from them while `weights` are 16-bit."""
+    """Returns whether the EMA tensors in `state` may have been rounded to 16 bits.
+
+    That is the case if any of them has a 16-bit dtype. If the model's `weights` are 16-bit, it is also the case if the
+    float32 values in `state` appear to have been upcast from 16 bits.
+    """
     in_state, in_model = (
         any(one.is_floating_point() and one.element_size() < 4 for one in tensors) for tensors in (state, weights)
     )

@@ -23,7 +23,8 @@ from .copying import rebind
 from .members import layers_in
 from .modules import Place, Places, canonical_name, is_average_of, is_unreadable
 
-# These wrappers remove their own names from state_dict keys.
+# The parts of a module path that do not appear in state_dict keys: the root module's empty name, and the attributes in
+# which activation checkpointing and FSDP1 keep the module that they wrap.
 _HIDDEN_PARTS = ("", "_checkpoint_wrapped_module", "_fsdp_wrapped_module")
 _LOAD_HOOKS = ("_load_state_dict_pre_hooks", "_load_state_dict_post_hooks")
 _STATE_METHODS = ("state_dict", "_save_to_state_dict", "load_state_dict", "_load_from_state_dict")
@@ -69,7 +70,8 @@ def as_model_saves(module: torch.nn.Module, values: OrderedDict[str, Any]) -> Or
     """
     if not has_own_way(module) or _is_nested():
         return values
-    # Leave quantized tensors in place, because their layer reads its scales from their attributes.
+    # Do not replace frozen quantized tensors with `values`. When a quantized layer saves itself, it reads the scales
+    # from attributes of the original tensor, which a replacement would lack.
     places = (one for one in Places(module).all if not (is_unreadable(one.raw()) and one.state_name in values))
     state = state_with(module, [(place, values.get(place.state_name)) for place in places])
     given = {local_part(value).data_ptr() for value in values.values() if is_dense(value)}

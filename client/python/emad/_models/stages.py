@@ -86,7 +86,11 @@ class Stages(torch.nn.ModuleList):
         return destination
 
     def _load_from_state_dict(self, state: dict[str, Any], prefix: str, *_: Any) -> None:  # type: ignore[override]
-        """Renames "key" to "N.key" for each stage N that has the key's layer, as loading a ModuleList requires."""
+        """Adds the stage index to each key of `state`, because load_state_dict() expects it for a ModuleList.
+
+        For example, "fc.weight" becomes "1.fc.weight" if stage 1 has the layer "fc". If several stages have the layer,
+        each gets the value.
+        """
         known = [{*dict(stage.named_modules(remove_duplicate=False)), *dict(_state_tensors(stage))} for stage in self]
         self._prefix = prefix
         for key in [key for key in state if key.startswith(prefix)]:
@@ -103,5 +107,8 @@ class Stages(torch.nn.ModuleList):
 
 
 def _state_tensors(stage: torch.nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
-    """Yields a pipeline stage's parameters and persistent buffers. Other buffers are duplicated in every stage."""
+    """Yields a pipeline stage's parameters and persistent buffers.
+
+    Non-persistent buffers are skipped, because every stage may have its own copy under the same name.
+    """
     return ((name, tensor) for name, _, _, tensor, is_state in entries_in(stage) if is_state)

@@ -20,8 +20,8 @@ _SMALL_BYTES = 2048  # Tensors count as small if their average size is at most t
 
 _SLICE_MS = milliseconds(SLICE_SECONDS)
 
-# emad_fence() reports one error per call, and at most two are expected: from the previous push and from the current
-# one. This limit on the calls prevents an endless loop.
+# The maximum number of emad_fence() calls in one _fence(), which prevents an endless loop. Each call reports one error.
+# Only two errors are expected, from the previous push and from the current one, so 4 leaves a margin.
 _FAILURES_MAX = 4
 
 
@@ -60,7 +60,7 @@ class Background:
     """Runs a trainer's pushes, one at a time. The caller must hold the trainer's lock."""
 
     def __init__(self, library: ctypes.CDLL, handle: c_void_p, lock: Any, reading: Reading, skips: bool):
-        """With `skips`, updates are skipped instead of waiting for a daemon that lags."""
+        """If `skips` is True, a push is skipped when the daemon lags behind. Otherwise it waits for the daemon."""
         self.in_flight = False
         """Whether a copy may still be reading the tensors, or its result has not been collected yet."""
         self.loan = Loan()
@@ -74,11 +74,11 @@ class Background:
         fences.add(self)
 
     def push(self, step: int, tensors: Sequence[Any], may_wait: bool) -> None:
-        """Pushes the tensors, which must have been passed to Reading.take().
+        """Sends the tensors to the daemon. The caller must first pass them to Reading.take().
 
-        With `may_wait` the caller promises not to change them until wait_copied() has returned, so they can be copied
-        in the background. If the model has many small tensors, they are copied right away, which is faster than
-        checking each one for changes later.
+        With `may_wait`, the caller promises not to change the tensors until wait_copied() has returned, so they can be
+        copied in the background. A model with many small tensors is still copied right away. That is faster than a
+        background copy, after which each tensor's version counter must be checked for writes.
         """
         copies_in_background = may_wait and not self.are_small and not self._is_behind
         if copies_in_background:
@@ -92,9 +92,10 @@ class Background:
         self._begin(lambda: int(self._library.emad_push_begin(self._handle, step, self._reading.pointers)))
 
     def _push_now(self, step: int) -> None:
-        """Copies the tensors in this thread.
+        """Copies the tensors in the calling thread.
 
-        The wait for a free staging buffer is left to the C library's thread, so that Ctrl-C still works in this one.
+        The copy needs a free staging buffer, and Ctrl-C could not interrupt a long wait for one inside a C call. So the
+        C library's thread reserves the buffer, while this thread polls in settle().
         """
         self.loan.recall()
         self._failure = begin_push(lambda: int(self._library.emad_reserve_begin(self._handle))) or self._failure
@@ -152,9 +153,9 @@ class Background:
                 _library.check(code)
 
     def _fence(self, timeout_ms: int) -> int:
-        """Waits for the running copy, and saves its error.
+        """Waits up to `timeout_ms` for the running copy. If the copy failed, stores the error for take_failure().
 
-        Returns EMAD_ETIMEOUT if it is still running, and otherwise 0.
+        Returns EMAD_ETIMEOUT if the copy is still running, and otherwise 0.
         """
         for _failure in range(_FAILURES_MAX):
             code = int(self._library.emad_fence(self._handle, timeout_ms))

@@ -15,7 +15,8 @@ from .._errors import Error
 from .._warn import Once, PerformanceWarning
 from .pace import Cost, Pace, Slowness, Trial, choose_every, every_limit
 
-_LATE_UPDATE = 100_000  # The decay at this update counts as a schedule's final decay, as any warm-up is over.
+# To find a schedule's final decay, evaluate it at this update number, by which any warm-up is assumed to be over.
+_LATE_UPDATE = 100_000
 # An EMA that was read after at least 12 of the last 16 updates is assumed to be a teacher, as in self-distillation.
 _RECENT_UPDATES, _TEACHER_READS = 16, 12
 
@@ -60,9 +61,10 @@ class Every:
             self.chosen = most
 
     def limit(self, schedule: str, decay: Callable[[], float]) -> None:
-        """Lowers the "auto" interval if it is too long for the decay, as one restored from a checkpoint may be.
+        """Lowers the interval that "auto" has chosen, if it is so long that the EMA would be inaccurate.
 
-        `decay` is a function that returns the lowest decay of all profiles.
+        The lower the decay, the shorter the interval must be, so an interval restored from a checkpoint may be too long
+        for the current schedule. `decay` is a function that returns the lowest decay of all profiles.
         """
         conditions = self.value, schedule, torch.are_deterministic_algorithms_enabled()
         if conditions != self._limited_for:
@@ -85,7 +87,8 @@ class Every:
         found = None if self.is_teacher else self._trial.finding()
         try:
             self.chosen = agree(1 if found is None else choose_every(found.every, decay()))
-        # every=1 is safe: whichever interval the other ranks use, this rank also copies at those steps.
+        # If the ranks cannot agree, fall back to every=1. This rank then copies at every step, which includes the steps
+        # at which the other ranks copy, whatever interval they use.
         except (
             Error,
             RuntimeError,

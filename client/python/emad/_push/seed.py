@@ -25,9 +25,11 @@ class Seed:
     """Holds tensors in the form that emad_seed() takes."""
 
     def __init__(self, registered: Sequence[Source], tensors: Sequence[Any], dtype: Any) -> None:
-        """Casts each of the CPU `tensors` to `dtype` if its registered weight has a narrower dtype.
+        """Prepares `tensors`, which are on the CPU and hold the new EMA values of the weights in `registered`.
 
-        By default `dtype` is the widest dtype among `tensors`.
+        Values for a weight whose dtype is narrower than `dtype` are sent as `dtype`, so that a float32 EMA of bfloat16
+        weights keeps its precision. By default, `dtype` is the widest float32 or float64 dtype among the tensors that
+        are wider than their weights.
         """
         given = [describe(source.name, tensor) for source, tensor in zip(registered, tensors)]
         wider = {

@@ -90,9 +90,10 @@ def held_of(places: Places, placement: Placement | None = None) -> dict[str, Hel
 
 
 def held_for(module: torch.nn.Module, names: Collection[str]) -> dict[str, Held]:
-    """Returns this rank's shard of each tensor, for loading an EMA whose tensors are called `names`.
+    """Returns this rank's shard of each tensor, in order to load an EMA whose tensor names are `names`.
 
-    The EMA of a Megatron model may cover the full model or only this rank's shard. `names` shows which is the case.
+    For a Megatron model, the EMA may cover the full model or only this rank's shard. It is taken to cover the full
+    model if `names` has the full-model name of each of this rank's tensors.
     """
     module = unwrap(module)
     placement = _placement_if_known(module)
@@ -114,7 +115,8 @@ def _placement_if_known(module: torch.nn.Module) -> Placement:
         return {}
     try:
         return placement_of(module)
-    except Exception:  # noqa: BLE001  # Without a placement, each rank can only have its own EMA.
+    except Exception:  # noqa: BLE001
+        # The shards' positions in the full model are unknown, so the EMA can only be one of this rank's own shard.
         return {}
 
 
@@ -141,7 +143,8 @@ def reshard(module: torch.nn.Module) -> None:
         handle = _handle_of(child)
         # `_local_shard` does not exist before the first forward pass.
         own = None if handle is None else getattr(handle.flat_param, "_local_shard", None)
-        # Reshard only if the addresses match. Otherwise the caller is inside summon_full_params().
+        # After a forward pass, the flat parameter points to the local shard. If it points elsewhere, the caller is
+        # inside summon_full_params() and still needs the full weights, so do not free them.
         if own is not None and own.data_ptr() == handle.flat_param.data_ptr():
             handle.reshard(True)
     for parameter in parameters_in(module):
@@ -201,7 +204,8 @@ class _Local:
         if is_other_dtensor and found.device_mesh.ndim == self._tensor.device_mesh.ndim:
             self._tensor = found
         local = local_of(self._tensor)
-        # Keep returning the same object if possible, because an EMA update revalidates each new tensor object.
+        # Return the same tensor object as last time unless its memory has moved. An EMA update validates every tensor
+        # object that it has not seen before, which takes time.
         if local.data_ptr() != self._local.data_ptr():
             self._local = local
         return self._local
@@ -221,9 +225,9 @@ def _partition(place: Place, parameter: Any) -> Held:
 # `_handle`, and its flat parameter's `_param_infos`, `_shapes` and `_shared_param_infos` (the tensors in it),
 # `_shard_param_infos` (this rank's range of each) and `_local_shard` (this rank's memory).
 #
-# The public APIs, apply(), summon_full_params() and state_dict(), gather the full weights, so all ranks must call them.
-# Also, only `_handle` can free the weights that the root module keeps unsharded after a forward pass. The next pass
-# would use those weights, and ignore anything written to the shards since.
+# The public APIs do not suffice, for two reasons. First, apply(), summon_full_params() and state_dict() gather the full
+# weights, so a rank cannot call them on its own. Second, the root module keeps its full weights after a forward pass,
+# and only `_handle` can free them. Unless they are freed, the next pass reuses them and ignores writes to the shards.
 
 
 def is_flat_shard(parameter: torch.Tensor) -> bool:

@@ -8,7 +8,10 @@ from typing import NamedTuple
 from .._warn import warn
 
 _APART = 0.01
-"""The tolerance for comparing two shards' `Standing.steps`. A smaller difference affects the EMA by under 1%."""
+"""Two shards count as having averaged the same steps if their `Standing.steps` differ by at most this much.
+
+A smaller difference affects the EMA by under 1%.
+"""
 
 
 class Standing(NamedTuple):
@@ -18,7 +21,10 @@ class Standing(NamedTuple):
     step: int = 0
     updates: int = 0
     steps: Sequence[float] = ()
-    """The EMA of the STEPS tensor, a fingerprint of which steps were averaged. Empty if the run has none."""
+    """A fingerprint of which steps were averaged, or () if the run has none.
+
+    It is the EMA of an extra tensor, node_boxes.STEPS, that is pushed with the weights and holds a hash of the step.
+    """
     refusal: str = ""
     """The reason why the daemon refused or skipped weights, if it did."""
 

@@ -40,7 +40,10 @@ class Observation(NamedTuple):
     has_other_values: bool = False
     """Whether the writes before the first step have changed any values."""
     may_load_weights: bool = False
-    """Whether some weights are unchanged since construction. A distributed checkpoint may fill only some at first."""
+    """Whether the script may still load weights: no step has run, and some weights are unchanged since construction.
+
+    It is enough that some are unchanged, because a distributed checkpoint may be loaded in several parts.
+    """
     is_loaded_late: bool = False
     """Whether the weights were overwritten and the optimizer has earlier steps, as after loading a checkpoint."""
     is_rewritten: bool = False
@@ -73,14 +76,23 @@ class Script:
         self.start: Tensors | None = None
         """A copy of the weights at construction, for a new run to start from. None if no copy is needed."""
         self.start_view: Tensors | None = None
-        """`start`, keyed like a view from the daemon. On a single node it includes the other ranks' shards."""
+        """The weights in `start`, under the daemon's names for them, so that they can be read in place of the EMA.
+
+        If a sharded job runs on a single node, this also includes the other ranks' shards.
+        """
         self.earlier: Fingerprint | None = None
-        """The fingerprint of the model's weights when an EMA state was loaded, or when a read selected a stored run."""
+        """A fingerprint of the model's weights, taken when the script loaded an EMA state or read a stored run's EMA.
+
+        It can still identify the run to resume if the script changes the weights afterwards.
+        """
         self.first: Fingerprint | None = None
-        """The fingerprint of the weights before the first step. If a state was loaded, it replaces a full copy."""
+        """A fingerprint of the weights before the first step, taken only if the script has loaded an EMA state.
+
+        When it is set, before_step() does not need to copy the weights.
+        """
         self.has_stepped = self._is_optimizer_loaded = False
         self._weights: Tensors | None = None  # A copy of the weights from before the first step.
-        self._view: Tensors = {}  # `_weights`, keyed like a view from the daemon.
+        self._view: Tensors = {}  # The weights in `_weights`, under the daemon's names for them.
         self._steps = 0
         # A copy of the weights after the script first overwrote them between two steps.
         self._rewritten: Tensors | None = None
@@ -130,7 +142,10 @@ class Script:
         self.has_stepped, self._after = True, None
 
     def forget_trial(self) -> None:
-        """Discards the steps so far as trial steps, if the script has since loaded both optimizer and weights."""
+        """Forgets the optimizer steps seen so far, if the script has since loaded both the optimizer and the weights.
+
+        Such steps were only a trial, such as a search for the batch size. Training really starts after the load.
+        """
         is_loaded = any(optim.state_of(one) is not state for one, state in self._states.items())
         were_trial_steps = is_loaded and (not self.has_stepped or self._is_rewritten())
         if were_trial_steps:
@@ -161,11 +176,18 @@ class Script:
         )
 
     def has_seen_load(self, mine: Observation) -> bool:
-        """Whether this rank has seen a checkpoint load. Writes to flat shards do not count, as some ranks miss them."""
+        """Whether this rank has seen a checkpoint load.
+
+        With flat shards (FSDP1, ZeRO-3), only a load of the optimizer counts. Some ranks may not notice a write to the
+        weights there, and all ranks must get the same answer.
+        """
         return mine.is_optimizer_loaded or (mine.is_loaded_late and not self._source.is_flat)
 
     def marks(self) -> object:
-        """Returns a value that changes when the script loads or writes something, but not with optimizer steps."""
+        """Returns a token that callers compare with an earlier one, to detect a load or a write to the weights.
+
+        The changes that optimizer steps make to the weights do not count as writes.
+        """
         is_training = self.has_stepped and not self._is_rewritten()
         return self.optimizer(), self._rewritten is None, is_training or self._watch.marks()
 
@@ -185,7 +207,10 @@ class Script:
         return by_canonical_names(self.first_weights()) if is_whole else self._source.as_view()
 
     def rewritten_weights(self) -> Tensors:
-        """Returns the weights that the script has written after a step, or else those with which training began."""
+        """Returns the weights as the script overwrote them after an optimizer step, for example from a checkpoint.
+
+        If the script has not overwritten them, returns the weights with which training began.
+        """
         return self._rewritten or (self._source.named() if self._is_rewritten() else self.first_weights())
 
     def is_replaced(self) -> bool:
@@ -209,7 +234,8 @@ class Script:
         return self._rewritten is None and self._is_rewritten()
 
     def _after_step(self, optimizer: Any) -> None:
-        # This hook must not make optimizer.step() fail. After an error, the step counts as the start of training.
+        # Suppress errors, so that this hook cannot make optimizer.step() fail. After an error `has_stepped` stays set,
+        # so the step counts as real training even if its learning rate was zero.
         with self._session.lock, contextlib.suppress(Exception):
             if optimizer not in self._states or not self.has_stepped:
                 return

@@ -109,7 +109,8 @@ class Kept(NamedTuple):
 def keep(version: Version, is_followed: bool = False) -> Kept:
     """Makes the daemon write a version to disk, so that it can still be scored when its evaluation ends.
 
-    With `is_followed`, the call does not wait for the run's first checkpoint. Set it in all but the last of a series.
+    The daemon may then also write the run's first checkpoint, and the call waits for that too. Set `is_followed` to
+    skip this wait if another call for the same version will follow.
     """
     model = create_string_buffer(256)
     warning = _ask(version, model, is_followed=int(is_followed)).warning
@@ -196,7 +197,8 @@ def _send(version: Version, values: Mapping[str, float], lower: Mapping[str, boo
             repeated, is_best = members, bool(found.is_best)
     if repeated:
         with contextlib.suppress(NoVersionError, NoModelError):  # training was rolled back between the two requests
-            # Resend one score without is_followed, to wait until all are on disk.
+            # The requests above set is_followed, so they did not wait for the disk. Repeat one without that flag, which
+            # returns once all the scores are written.
             warning = _ask(version, **repeated).warning
             if warning:
                 state = "the best so far" if is_best else "recorded"

@@ -54,7 +54,10 @@ class _Decay(float):
 
 
 def _warns_of_third(construct: Any) -> Any:
-    """Makes the constructor warn if its third argument is positional: that is `updates` here, but `tau` in YOLOv5."""
+    """Wraps the constructor to warn if it gets a third positional argument.
+
+    That argument is `updates` in this class, but `tau` in YOLOv5's, so a script may mean either.
+    """
 
     @functools.wraps(construct)
     def call(self: Any, *arguments: Any, **options: Any) -> None:
@@ -81,9 +84,9 @@ class ModelEMA(ModuleAverage):
         with ema.average_parameters(model):
             validate(model)
 
-    The EMA starts as a copy of the state. The n-th update sets each floating-point value to ``v*d + (1-d)*m``, with ``d
-    = decay * (1 - exp(-n / tau))``. Integers keep their initial values. Ultralytics models are averaged as by
-    Ultralytics' own class.
+    The EMA starts as a copy of the model's state_dict. The n-th update sets each floating-point value to
+    ``d * ema + (1 - d) * model``, with ``d = decay * (1 - exp(-n / tau))``. Integers keep their initial values.
+    Ultralytics models are averaged in the same way as by Ultralytics' own class.
 
     Once training has begun, ``update()`` and ``optimizer.step()`` raise only for mistakes in their arguments. If the
     daemon fails there is one warning, and averaging resumes when it can. Reading the EMA raises an ``emad.Error``
@@ -133,8 +136,9 @@ class ModelEMA(ModuleAverage):
         source.holder = weakref.ref(self)
         style = ShadowStyle(functools.partial(_prepared, self._attributes))
         self._engine = Engine(source, given, self._setup_of(Setup(self._schedule_of(unwrap(model), given), style)))
-        # state_dict() adds no keys for a frozen child named `teacher_model`. Checkpoints from earlier releases lack
-        # such keys, and torch.distributed.checkpoint fails to load if a key that it expects is missing.
+        # The name prefixes of the tensors that state_dict() stores in `_metadata` instead of under their own keys:
+        # those of a frozen submodule named `teacher_model`. Checkpoints from earlier releases lack these keys, and
+        # torch.distributed.checkpoint fails to load if a key that it expects is missing.
         self._unlisted = source.unlisted
         self._warm_up = WarmUpCheck(self, self.name, self._decay, self.tau, has_decay=not isinstance(decay, Default))
         has_default_tau = isinstance(tau, Default) and given.own_schedule is None
@@ -155,9 +159,10 @@ class ModelEMA(ModuleAverage):
 
         Args:
             model: The model, with or without its wrappers.
-            loss: The training loss, which the guard ``loss_max`` checks.
+            loss: The training loss. With ``guards="loss_max=10"``, for example, a loss above 10 skips the update.
             metadata: JSON values to store with this version.
-            weight: How many updates this one counts as, such as the tokens in the batch. It must be equal on all ranks.
+            weight: How many updates this call counts as, such as the number of tokens in the batch. It must be the same
+                on all ranks.
 
         Raises:
             emad.ManifestError: The model no longer has the EMA's tensors.
@@ -179,7 +184,11 @@ class ModelEMA(ModuleAverage):
 
     @property
     def decay(self) -> float:
-        """The largest decay of the schedule. Without ``schedule=``, ``ema.decay(n)`` is that of the n-th update."""
+        """The largest decay of the schedule.
+
+        As in YOLO, it can also be called: ``ema.decay(n)`` returns the decay of the n-th update. Calling it raises
+        TypeError if the EMA was created with ``schedule=``.
+        """
         own = self._engine.options.own_schedule
         decay = self._decay if own is None else decay_of(own)
         if decay is None:
@@ -206,11 +215,11 @@ class ModelEMA(ModuleAverage):
 
     @property
     def ema(self) -> torch.nn.Module:
-        """A copy of the model without its wrappers that has the EMA's values, in eval mode.
+        """The EMA as a module: a copy of the unwrapped model that holds the averaged weights, in eval mode.
 
-        You may keep the module: it has the latest values whenever it is called or read, and what is written into it
-        becomes the EMA. For a sharded model it has DTensors, and all ranks must call it. With FSDP1 and ZeRO-3 use
-        ``average_parameters()`` instead.
+        You may keep a reference to the module. It has the latest values whenever it is called or read, and values that
+        you write into it become the EMA. For a sharded model the module holds DTensors, and all ranks must run its
+        forward pass together. With FSDP1 and ZeRO-3, use ``average_parameters()`` instead.
         """
         return self._engine.averaged.refreshed()
 
@@ -245,8 +254,9 @@ class ModelEMA(ModuleAverage):
         """Returns a state dict that allows an exact resume. It is safe in a signal handler.
 
         Returns:
-            "ema" has the values in their own precision, and "updates" the count. If updates had fractional weights,
-            "updates" is a pair of the count and the sum of the weights. "emad" has any further profiles.
+            A dict in which "ema" holds the averaged tensors at the precision in which they are stored, and "updates"
+            holds the update count. If ``update()`` was given a fractional ``weight``, "updates" is the pair (count, sum
+            of all ``weight`` arguments). If several averages (profiles) are kept, "emad" holds the other ones.
 
         Raises:
             emad.Error: The EMA cannot be read.
@@ -290,7 +300,9 @@ class ModelEMA(ModuleAverage):
         if not self._unlisted or any(canonical_name(key).startswith(self._unlisted) for key in values):
             return False
         never_had_one = state.header is not None and metadata_of(values) and not metadata_of(values, UNLISTED)
-        return not never_had_one  # Earlier releases did not average the teacher, so their states have lost nothing.
+        # A state that has emad's metadata but no UNLISTED entry comes from an earlier release that did not average
+        # `teacher_model`, so there was no average to lose.
+        return not never_had_one
 
     def _source_of(self, model: torch.nn.Module, options: Options) -> ModuleSource:
         return ModuleSource(model, type(self).__name__, options, skips_teacher=True)

@@ -127,8 +127,9 @@ class ModelEmaV3(AveragedModel):
         has_own_schedule = engine.options.own_schedule is not None
         is_other = not has_own_schedule and step != following and self._decay_at(step) != self._decay_at(following)
         schedule = updates = None
-        # Always set the schedule explicitly at the first update. A constant decay may only have been inherited from the
-        # stored run, and would be lost if loading a state then started a new run.
+        # At the first update, set the schedule even if it already looks right. Without `step` the decay must be
+        # constant, but the engine may have a constant decay only because the stored run used one. If loading a state
+        # then started a new run, that run would get the default schedule instead.
         is_undecided = engine.is_pending or (step is None and not self._is_counting)
         sets_schedule = is_other or (is_undecided and not has_own_schedule)
         if sets_schedule:

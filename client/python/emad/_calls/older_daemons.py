@@ -11,9 +11,10 @@ from .._view import View, versions_of
 
 
 def open_kept_step(daemon: Connection, model: str, step: int, open_model: Callable[[str], View]) -> View | None:
-    """Opens a step that an older daemon has kept on disk for evaluation. Returns None if the current run lacks it.
+    """Opens the version of `step` that an older daemon saved to disk for an evaluation.
 
-    Such a daemon serves the step only as MODEL@STEP, and that name may belong to an earlier run of the same model.
+    Older daemons serve such a version only as a separate model named MODEL@STEP, which may be left over from an earlier
+    run of `model`. Returns None if that model does not exist or is not part of the current run.
     """
     if any("closed" in row for row in daemon.list()["models"]):
         return None  # this is a newer daemon, which has already searched its disk

@@ -39,8 +39,9 @@ _PAUSE_SECONDS = 0.0005  # The polling interval while waiting for a free staging
 # GPU has sat idle waiting for a free buffer in this many consecutive pushes. By then the slow first steps are over, and
 # every="auto" has chosen its interval.
 _STALLS_MAX = 28
-# The daemon may have died if the GPU idles longer in a single push than averaging could take, so a buffer is requested
-# then too. The limit is _IDLE_SECONDS_MAX plus the time to process the weights at _BYTES_PER_SECOND_MIN.
+# A second buffer is also requested if one push leaves the GPU idle for longer than averaging could take. The daemon may
+# have died, and libemad notices that only when it sends a request. The limit on the idle time is
+# _IDLE_SECONDS_MAX + (bytes of weights) / _BYTES_PER_SECOND_MIN.
 _IDLE_SECONDS_MAX = 1.0
 _BYTES_PER_SECOND_MIN = 250e6
 
@@ -82,8 +83,9 @@ class DevicePusher:
     ):
         """Allocates the GPU buffers for copying `tensors`.
 
-        `buffers` holds the indices of the tensors that a forward pass may change. `may_wait` is the value that push()
-        is expected to get. It decides the size of the GPU buffers.
+        `buffers` holds the indices of the tensors that a forward pass may change, such as BatchNorm statistics.
+        `may_wait` should be the value that will be passed to push(). If it is True, the weights can be read after
+        push() returns, so the GPU buffers need not hold a full copy of them.
         """
         self._trainer, self._stages = trainer, trainer.stages()
         self._device_buffer = device_buffer
@@ -101,7 +103,8 @@ class DevicePusher:
         self._dtypes = [torch_dtype(source.dtype) for source in trainer.sources]
         for index in range(len(trainer.sources)):
             trainer.release(index)  # Free the memory that was used to push the initial weights.
-        # Functions that remove emad's hooks, which call fence() before the step of any optimizer not passed to emad.
+        # Optimizers that were not passed to emad may also modify the weights, so hooks call fence() before they step.
+        # This list holds the functions that remove those hooks.
         self._watch: list[Callable[[], None]] = []
         self.check(tensors)
         device = device_of(tensors)
@@ -181,7 +184,11 @@ class DevicePusher:
                 self._latest = None
 
     def on_step(self) -> None:
-        """Records that the optimizer's step hook has run. It does not run when a step is replayed from a CUDA graph."""
+        """Records that the optimizer's step hook has run, which allows the next push() to honor `may_wait`.
+
+        A step that is being captured in a CUDA graph does not count. Replaying the graph runs no hooks, so nothing
+        would call fence().
+        """
         self._has_seen_step = self._snapshots is not None and not self._snapshots.are_recorded()
 
     def take_outcome(self) -> Outcome | None:
@@ -272,7 +279,8 @@ class DevicePusher:
         sources = self._trainer.sources
         for source, dtype, tensor in zip(sources, self._dtypes, tensors):
             found = getattr(tensor, "dtype", None)
-            # The copy itself converts between float dtypes, so model.half() needs no extra weights on the GPU.
+            # Accept any floating-point dtype, as after model.half(). The values are cast to the registered dtype while
+            # they are copied, so no converted copy of the weights is needed on the GPU.
             converts = isinstance(found, torch.dtype) and found.is_floating_point and dtype.is_floating_point
             has_wrong_dtype = found is not dtype and not converts
             if has_wrong_dtype or tensor.shape != source.shape:

@@ -54,7 +54,10 @@ from .unaveraged import carry_extra_state, following
 
 
 class _OwnBoxes(dict[str, Any]):
-    """This rank's own shards. They stand in for a view from the daemon, which would have the whole node's shards."""
+    """This rank's shards of the model's weights, for use where a view of the daemon's EMA is expected.
+
+    A real view would hold the shards of all ranks on the node.
+    """
 
 
 class ShardedSource(WeightSource):
@@ -124,9 +127,11 @@ class ShardedSource(WeightSource):
         return {name: value for name, value in with_ties(values, self.found.ties).items() if name in held}
 
     def as_saved(self, state: Any) -> Any:
-        if self._plan.placement is not None:  # Megatron's own checkpoints also store the tensors unconverted.
+        # Do not apply a Megatron model's state_dict customizations, because Megatron's own checkpoints do not either.
+        if self._plan.placement is not None:
             return OrderedDict(by_canonical_names(state))
-        # Skip this with FSDP's flat parameters, for which the model's state_dict() is a collective.
+        # If the model customizes its state_dict, run the values through its state_dict(). Do not do so with flat
+        # parameters (FSDP1, ZeRO-3), for which that call is a collective.
         if not self._plan.has_ranges and has_own_way(self.module):
             reshard(self.module)
             return saved_by_model(self.module, state)
@@ -150,8 +155,8 @@ class ShardedSource(WeightSource):
 
         def take(view: Tensors) -> None:
             nonlocal scattered
-            # The state dict needs this rank's rows of each tensor, but the rank holds a range of a flat parameter, so
-            # gather the tensor from all ranks.
+            # The state dict holds each tensor sharded by rows, but FSDP1 and ZeRO-3 give a rank an arbitrary slice of a
+            # flat parameter. If `view` has only this rank's slices, mark these tensors to be gathered from all ranks.
             if isinstance(view, _OwnBoxes) and plan.has_ranges:
                 ranges = (name for name in parts_of(view) if name in held and held[name].is_flat)
                 scattered = plan.named_by_any([name for name in ranges if 0 not in held[name].shape])
@@ -261,9 +266,10 @@ class ShardedSource(WeightSource):
         fill_sharded(shadow, view, self._plan.placement)
 
     def _lacking(self) -> dict[str, Any]:
-        """Returns the run attribute ``emad.lacks``, which describes the state_dict entries that the daemon lacks.
+        """Describes the entries of the model's state_dict that the daemon does not store.
 
-        It ignores a Megatron model's extra state, which is saved separately.
+        The result is saved with the run as the attribute ``emad.lacks``. A Megatron model's extra state is not listed,
+        because it is saved separately.
         """
         module = self.module if self._plan.placement is None else None
         return self._whole.lacking(self._whole.all_places(self.module), module)
@@ -273,7 +279,10 @@ class ShardedSource(WeightSource):
         return ((boxes[key].tensor, dtype.is_floating_point, is_buffer) for key, (_, dtype, is_buffer) in tensors)
 
     def _placement_for(self, module: torch.nn.Module) -> Placement | None:
-        """Returns where the module's shards are in the whole model. Another Megatron model may be split differently."""
+        """Returns the positions of the module's shards in the full model, or None unless training uses Megatron.
+
+        They are recomputed for a Megatron module other than the trained one, because it may be split differently.
+        """
         is_other = self._plan.placement is not None and module is not self.module and is_placeable(module)
         return placement_of(module) if is_other else self._plan.placement
 

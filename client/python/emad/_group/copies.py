@@ -59,17 +59,23 @@ class Note(NamedTuple):
     phase: str
     """The name of the writer's current Phase (see _ema/record.py), such as "OPEN"."""
     ids: Sequence[Sequence[str]]
-    """The run's current ids and its original ids on all nodes (see Record.ids)."""
+    """The pair (current ids, original ids) of the run, each with one id per node. A rollback changes only the first."""
     is_registered: bool
-    """False until the writer has replaced a stored run that has the same name but different tensors."""
+    """Whether the writer has registered its tensors with the daemon.
+
+    It cannot do so while a stored run of the same name has different tensors, until it has replaced that run.
+    """
     is_rollback: bool
-    """Whether the run was rolled back. The other ranks must not wait for the discarded steps."""
+    """Whether the run was just rolled back to an earlier step. If so, readers must stop waiting for later steps."""
     stored_step: int = 0
     """The step of the run that the daemon already had under this name when the EMA was created."""
     loads: int = 0
     """How many state_dicts the writer has loaded."""
     starts_new: bool | None = None
-    """Whether the writer's last read of the EMA assumed a new run instead of a resume. None if it has not read it."""
+    """Whether the writer expects to start a new run instead of resuming the stored one.
+
+    The writer has to guess this if its script reads the EMA before the choice is final. None if it has not guessed.
+    """
     held: Mapping[str, Any] | None = None
     """The shared-memory address of a copy of the EMA to read instead of the daemon's, as after load_state_dict()."""
     may_be_undone: bool = False
@@ -79,7 +85,7 @@ class Note(NamedTuple):
     calls: int = 0
     """How often the writer's script has called update() so far."""
     has_failed: bool = False
-    """Whether the writer failed to prepare the run for the current update."""
+    """Whether an error, such as an unreachable daemon, kept the writer from opening or changing the run in update()."""
     every: int | None = None
     """The update interval in steps, or None while every="auto" has not chosen one yet."""
 
@@ -131,10 +137,11 @@ def is_replicated(parameters: Iterable[torch.Tensor]) -> bool:
 
 
 def replicas_of(name: str | None, shapes: Mapping[str, Sequence[int]]) -> Any:
-    """Returns the process group that shares the EMA of a model without a DDP wrapper, or None if it is not shared.
+    """For a model that is not wrapped in DDP, returns the process group that shares its EMA, or None if none does.
 
-    Scripts often create the EMA before DistributedDataParallel, or from its ``.module``. A rank then shares rank 0's
-    EMA if that has the same name and tensors. Rank 0 never waits, because it may be the only rank that creates an EMA.
+    Scripts often create the EMA before they wrap the model in DistributedDataParallel, or from the wrapper's
+    ``.module``. A rank then shares rank 0's EMA if both have the same name and tensors. Rank 0 never waits for the
+    other ranks, because it may be the only rank that creates an EMA.
     """
     is_distributed = torch.distributed.is_available() and torch.distributed.is_initialized()
     if name is None or not is_distributed:
@@ -148,7 +155,9 @@ def replicas_of(name: str | None, shapes: Mapping[str, Sequence[int]]) -> Any:
         store.add(made, 1)
         store.add(f"emad/made/{number}", 1)
         return torch.distributed.group.WORLD
-    patience = Patience(_NOTE_SECONDS_MIN)  # rank 0 may still be waiting for its daemon to create an earlier EMA
+    # Rank 0 may be late because its daemon is still creating an earlier EMA. Patience extends the timeout while the
+    # daemon makes progress.
+    patience = Patience(_NOTE_SECONDS_MIN)
     deadline = math.inf
 
     def has_time_left() -> bool:
@@ -171,9 +180,10 @@ def replicas_of(name: str | None, shapes: Mapping[str, Sequence[int]]) -> Any:
 
 
 def name_on_this_node(client: Client, name: str) -> str:
-    """Returns the name for this node's copy of a DDP job's EMA.
+    """Returns the name under which this node's daemon keeps its copy of a DDP job's EMA.
 
-    If nodes share a state directory, only rank 0's copy gets the plain name, and the others get a suffix.
+    If the nodes' daemons store their runs in the same directory, the copies need different names. Rank 0's copy then
+    keeps `name`, and the others get a suffix such as "+rank8".
     """
     is_taken = any(row["model"] == name and (row.get("node") or "job" in row) for row in client.list()["models"])
     return f"{name}+rank{torch.distributed.get_rank()}" if is_taken else name
@@ -186,16 +196,21 @@ class Copies:
         """`name` must be the same on all replicas."""
         self.is_first = torch.distributed.get_rank(group) == 0
         self.elsewhere: tuple[Note, Writer] | None = None
-        """Rank 0's first note and its identity, if rank 0 uses another daemon and this rank updates this host's EMA."""
+        """Rank 0's first note and its Writer, or None.
+
+        It is set only if this rank updates its own host's copy of the EMA, because rank 0 uses another daemon.
+        """
         first = torch.distributed.get_global_rank(group, 0)
-        # A later EMA of the same name gets its own key, because the two may be updated in any order.
+        # The prefix of this EMA's keys in the store. It includes a counter, so that two EMAs that are created with the
+        # same name do not read each other's notes. The script may update the two in any order.
         self._key = f"emad/{first}/{count_of(f'{first}/{name}')}/{name}"
         self.check = ReplicaCheck(self._key)
         before = torch.distributed.get_global_rank(group, max(0, torch.distributed.get_rank(group) - 1))
         # The difference in global rank to the previous replica. The ranks in between hold other parts of the model.
         self._distance = abs(torch.distributed.get_rank() - before)
         self._read_key = self._key  # the key prefix of the notes that this rank reads
-        self._store = rendezvous.store()  # kept, as a job may destroy its process group before it closes the EMA
+        # Keep a reference to the store, because a script may call destroy_process_group() before it closes the EMA.
+        self._store = rendezvous.store()
         self._start: Sequence[str] = ()  # the shared-memory address of the model's initial weights
         self._last: tuple[Note, Writer] | None = None
         self._writer: Writer | None = None  # identifies this process in the notes that it writes
@@ -220,7 +235,11 @@ class Copies:
         return {name: copy[name] for name in alike if copy[name].shape == weights[name].shape}
 
     def write_note(self, client: Client, note: Note) -> None:
-        """Sends `note` to the other ranks. It queries the daemon only initially, as the daemon may be down later."""
+        """Sends `note` to the other ranks.
+
+        The writer's identity is fetched from the daemon once and cached, so that later notes can be sent while the
+        daemon is down.
+        """
         store, writer = self._store, self._writer
         if store is None:
             return
@@ -286,7 +305,10 @@ class Copies:
         return None
 
     def of_first(self, topic: str, mine: int, seconds: float) -> int:
-        """Returns rank 0's `mine`, sent through the store. Rank 0 never waits, as it may be the only caller."""
+        """Broadcasts an integer through the store: each rank passes its own value as `mine`, and gets rank 0's.
+
+        Rank 0 does not wait for the other ranks, because it may be the only one that calls this.
+        """
         store, key = rendezvous.store(), _next(f"{self._key}/{topic}")
         if store is None:
             raise Error("these processes have no store in which the first one could tell the others")
@@ -397,7 +419,7 @@ def await_step(
             is_pushed = first["step"] is not None and first["step"] >= step
             if is_pushed and all(stage["step"] is None for stage in first["stages"]):
                 return
-        except (NoModelError, NoVersionError):  # the other process is starting a new run
+        except (NoModelError, NoVersionError):  # the rank that updates the EMA is still starting a new run
             time.sleep(_BEGIN_SECONDS)
         if is_rolled_back():
             return

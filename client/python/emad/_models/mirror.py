@@ -38,13 +38,16 @@ class Mirror:
         self.is_filling = False
         """Whether emad has written to the module since the last remember()."""
         self._left_out: Collection[str] = ()
-        self._dtypes: dict[str, torch.dtype] = {}  # The dtype of each readable tensor at the time of take().
+        # The dtype that each parameter and buffer had when take() adopted the module, by name.
+        self._dtypes: dict[str, torch.dtype] = {}
         self._addresses: list[int] = []
-        # The buffers are kept alive so that a dtype conversion cannot reuse their addresses.
+        # Keeps the module's buffers alive. Otherwise half().float() could allocate the new buffers at the old
+        # addresses, and the conversion would go unnoticed.
         self._buffers: list[torch.Tensor] = []
         self._places: Places | None = None
         self._writes: list[int] = []
-        # A cache for _is_untouched(): `_places`, then parallel lists of each tensor's dict, key and is-parameter flag.
+        # Lets _is_untouched() look up all tensors quickly. It holds `_places` and three lists with one item per tensor:
+        # the dict that holds it (a layer's `_parameters` or `_buffers`), its key, and whether it is a parameter.
         self._quick: tuple[Places, list[Any], list[str], list[bool]] | None = None
         self._samples = Samples()
 

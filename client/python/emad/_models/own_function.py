@@ -90,7 +90,11 @@ class OwnFunction:
 
 
 def _are_finite(tensors: Iterable[torch.Tensor]) -> bool:
-    """Returns whether all tensors are finite. It checks their sums, so that the GPU is synchronized only once."""
+    """Returns whether the tensors are free of NaN and infinity. Tensors with 8-bit dtypes are not checked.
+
+    A NaN or infinity also shows in the tensor's sum. All sums are checked together, so the GPU is synchronized only
+    once.
+    """
     real = (as_real(tensor) for tensor in tensors if not is_opaque(tensor))
     wide = [tensor for tensor in real if tensor.is_floating_point() and tensor.element_size() > 1]
     sums = [tensor.sum(dtype=torch.promote_types(tensor.dtype, torch.float32)) for tensor in wide]

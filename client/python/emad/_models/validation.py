@@ -21,8 +21,9 @@ Swap = Callable[[], AbstractContextManager[Any]]
 class Validation:
     """Swaps the EMA into a model and back out, for the Lightning and transformers callbacks.
 
-    Integer buffers are not swapped. Neither is any buffer that an earlier validation modified. Changes that a
-    validation makes to buffers are kept after the raw weights are restored.
+    Two kinds of buffers keep the model's own values instead of getting the EMA's: integer buffers, and buffers that an
+    earlier validation has modified, such as a running metric. If a validation modifies a buffer, the new value stays
+    after the EMA is swapped out.
     """
 
     def __init__(self) -> None:
@@ -59,12 +60,15 @@ class Validation:
             self.begin(*swap)
 
     def with_own_buffers(self, model: torch.nn.Module, state: Mapping[str, Any]) -> dict[str, Any]:
-        """Returns the model's values of the buffers in `state` that are integers or that validation has modified."""
+        """Returns copies of the model's buffers that validation does not swap (see the class docstring).
+
+        Only buffers whose names are keys of `state` are included.
+        """
         return {place.state_name: value for place, value in self._own_buffers(model) if place.state_name in state}
 
     @contextlib.contextmanager
     def keeping_own_buffers(self, model: torch.nn.Module) -> Iterator[None]:
-        """Preserves the model's unaveraged buffers, even if the with block overwrites them."""
+        """On exit, restores the buffers that validation does not swap, in case the with block has overwritten them."""
         own = self._own_buffers(model)
         try:
             yield
@@ -86,8 +90,9 @@ class Validation:
             modes = [(layer, layer.training) for _, layer in own_layers(model)]
             with contextlib.suppress(GeneratorExit):
                 yield
-            # Skip the buffers of layers that switched mode. They were derived from the EMA in eval(), and are derived
-            # again from the raw weights when the swap ends.
+            # Find the buffers that the validation has modified, so that they keep their new values. Skip layers that
+            # override train() or eval() and have changed mode. Such a layer may have computed its buffers from the EMA
+            # weights, as with a cached bias, and recomputes them from the raw weights when the swap ends.
             switched = (layer for layer, mode in modes if layer.training != mode)
             derived = {id(one) for layer in switched for one in buffers_in(layer, recurse=False)}
             for place, tensor, value in before:

@@ -116,7 +116,8 @@ class Trial:
     def finding(self) -> Slowness | None:
         """Returns the measured slowdown, or None if the copies and the daemon keep up with training.
 
-        The CPU time of update() itself is ignored, because it is no reason to skip updates.
+        Only the time spent waiting counts as a slowdown. The CPU time of update() itself (Cost.work) counts as part of
+        the training step, so that it alone never makes every="auto" skip updates.
         """
         counted = list(zip(self._updates[_WARMUP_UPDATES - 1 :], self._updates[_WARMUP_UPDATES:]))
         step = _typical([now - before - cost.queue - cost.copy for (before, _), (now, cost) in counted])

@@ -40,7 +40,8 @@ class OnCpu(TorchDispatchMode):
         is_in_place = operator.overloadpacket.__name__.endswith("_")
         runs_on_cpu = any(one.is_cpu for one in tensors) and (not is_in_place or tensors[0].is_cpu)
         if runs_on_cpu:
-            # A hook may combine a CPU shard with a GPU tensor of its layer, such as an index.
+            # A state_dict hook may combine a CPU shard with a tensor that its layer keeps on the GPU, such as an index
+            # tensor. Move such operands to the CPU to avoid a device mismatch.
             arguments = _map(lambda one: one.cpu() if one.device.type == self._device else one, arguments)
         return operator(*arguments, **options)
 
@@ -68,7 +69,11 @@ class OnCpu(TorchDispatchMode):
 
 
 def _is_collective(operator: Any, arguments: Any) -> bool:
-    """Returns whether an operator is a collective. Unlike wait_tensor(), those take non-tensor arguments."""
+    """Returns whether an operator is a collective.
+
+    Collectives share their namespace with wait_tensor(). They differ in that they also take non-tensor arguments, such
+    as the process group.
+    """
     is_distributed = "c10d" in operator.namespace or operator.namespace == "_dtensor"
     return is_distributed and len(_leaves(arguments, object)) > len(_leaves(arguments, torch.Tensor))
 

@@ -22,7 +22,8 @@ from .resumer import Resumer
 def _is_no_load(record: Record, pusher: Pusher, updates: int) -> bool:
     """Whether setting the update count to `updates` is part of normal training, and not of loading a checkpoint.
 
-    It is if the count skips ahead, or is assigned during an update.
+    In an open run, it counts as normal training if the count increases, or if it is changed from inside an update, as
+    ModelEmaV3.update(step=...) does.
     """
     is_other = updates != record.count.updates or record.mismatch == "profiles"
     return record.phase is Phase.OPEN and (updates > record.count.updates or (pusher.is_in_step and is_other))
@@ -91,8 +92,8 @@ class Leader(Resumer):
 class Follower(Resumer):
     """The Resumer of a DDP replica that only reads the EMA. It changes nothing at the daemon.
 
-    Rank 0 may load or update without the other ranks, so each read first checks for a new status (a Note) from it. The
-    phase changes only through this process's own calls.
+    Rank 0 may load a state or update the EMA while this rank does not, so each read first checks for a new status
+    message (a Note) from rank 0. Such a note does not change this rank's Phase. Only this rank's own calls do.
     """
 
     def __init__(self, session: Session, pusher: Pusher, reader: Reader, replicas: Copies, note: Note) -> None:
@@ -109,7 +110,9 @@ class Follower(Resumer):
         self._watch_script()
 
     def peek(self, occasion: Occasion = "peek") -> bool:
-        if self._record.phase is Phase.DISPLACED:  # _open_run() needs rank 0's next Note, so do not consume it.
+        # If a newer EMA has taken the name, leave rank 0's notes unread. _open_run() will wait for the next one, and
+        # would block if it had been consumed here.
+        if self._record.phase is Phase.DISPLACED:
             return False
         for note in self._replicas.take_unread(self._session.client)[-1:]:
             self._follow(note)
@@ -166,7 +169,8 @@ class Follower(Resumer):
             super().assign(updates)
             return
         if updates < self._record.count.updates:
-            # Wait until rank 0 has rolled back. Until then, reads would mistake the abandoned steps for newer ones.
+            # A lower count makes rank 0 roll the run back, so wait for that. Until then the daemon still serves the
+            # steps that are being discarded, and a read would accept them because their step numbers are high enough.
             if not self._pusher.is_recovering:
                 self._follow(self._await(lambda note: note.calls >= self._pusher.calls and not note.has_failed))
             self._session.commit_values(pushed_step=0)
@@ -180,7 +184,10 @@ class Follower(Resumer):
         self._open_run()
 
     def _hold_displaced(self) -> None:
-        """After a newer EMA has taken the name, waits for this EMA's values. Rank 0 shares them at its next read."""
+        """Waits for rank 0 to share this EMA's last values, after a newer EMA has taken over its name at the daemon.
+
+        Rank 0 puts the values in shared memory the next time that it reads this EMA.
+        """
         if self._note.phase != Phase.DISPLACED.name:
             self._follow(self._replicas.next_note(self._session.client))
         if self._note.phase == Phase.OPEN.name:  # Rank 0 has continued under a new name.
@@ -193,9 +200,10 @@ class Follower(Resumer):
         return self.peek()
 
     def _open_run(self, cause: str = "", is_provisional: bool = False) -> None:
-        """Waits until rank 0 has opened the run.
+        """Waits until rank 0 has decided which run to continue, and has made it the daemon's current run.
 
-        If the name had no stored run and nothing was loaded, rank 0 sends no further note, so its first one suffices.
+        If rank 0's phase is FRESH (the name had no stored run) and nothing was loaded, there is nothing to decide. Rank
+        0 then sends no further note, so do not wait for one.
         """
         if self._record.phase is Phase.DISPLACED and self._note.phase != Phase.DISPLACED.name:
             self._note = self._replicas.next_note(self._session.client)
@@ -212,7 +220,10 @@ class Follower(Resumer):
         self._session.commit_values(phase=Phase.OPEN, mismatch="none")
 
     def _await(self, is_wanted: Callable[[Note], bool]) -> Note:
-        """Waits for a Note from rank 0 that satisfies `is_wanted`, and reflects as many loads as this rank has made."""
+        """Waits for a Note from rank 0 that satisfies `is_wanted`.
+
+        Notes are skipped until rank 0 has loaded at least as many state_dicts as this rank has.
+        """
         note, is_update = self._note, self._pusher.is_in_step or self._script.is_updated
         while note.loads < self._loads or not is_wanted(note):
             has_update_failed = is_update and note.has_failed and note.calls >= self._pusher.calls
@@ -236,7 +247,9 @@ class Follower(Resumer):
             if not is_kept:
                 self.held, self._is_own_copy = None, False
                 self.held = None if note.held is None else held.attach(session, note.held)
-        except LookupError:  # Rank 0 has freed its copy. Its next note says what to read instead.
+        except LookupError:
+            # Rank 0 has already freed the shared-memory copy of the EMA that this note points to. Its next note says
+            # what to read instead.
             if not is_load:
                 self._follow(self._replicas.next_note(session.client))
                 return
@@ -246,6 +259,7 @@ class Follower(Resumer):
         session.commit(name=note.model, specification=note.schedule, ids=(tuple(note.ids[0]), tuple(note.ids[1])))
         takes_count = is_news and (is_open or self._script.assigned is None)
         if takes_count:
-            # Until the run is open, rank 0 may roll it back at any time, and a read must not wait for its step.
+            # Reads wait until the daemon has reached `pushed_step`. Use 0 until the run is open, because rank 0 may
+            # still roll the run back, and the daemon would then not reach the step in this note.
             pushed_step = self._pusher.step_of(note.updates) if is_open else 0
             session.commit_values(count=Count(note.updates), pushed_step=pushed_step)

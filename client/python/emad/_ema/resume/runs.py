@@ -20,8 +20,8 @@ from ..state import Header, Incoming
 from ..trainer import Recognition, shared_step
 from .decision import Facts, Match, Run
 
-# If the nodes report different matches, the one listed last here wins. A frozen shard matches every step, so a strong
-# match on one node proves little.
+# The ways in which the model's weights can match a stored run. If the nodes get different results, the one listed last
+# here is used. A good match on one node proves little, because a frozen shard matches every step.
 _WEAKEST_LAST = (Match.UNTRACKED, Match.NEWEST, Match.EARLIER, Match.INITIAL, Match.NONE)
 _ASKING = "ask the daemon about the run"
 
@@ -45,9 +45,10 @@ def fingerprint_of(session: Session, weights: Tensors) -> Fingerprint | None:
 def survey(
     session: Session, facts: Facts, state: Incoming | None, weights: Tensors, fingerprint: Fingerprint | None = None
 ) -> Facts:
-    """Adds the stored runs to `facts`, each compared with the loaded state and with the weights.
+    """Returns a copy of `facts` that describes the current and archived runs stored under the EMA's name.
 
-    If `fingerprint` is given, it is used instead of the fingerprint of `weights`.
+    Each run is compared with `state`, the EMA state that the script has loaded, and with `weights`, the model's
+    weights. If `fingerprint` is given, it is used instead of computing one from `weights`.
     """
     topology, trainer = session.topology, session.trainer
     header = None if state is None else state.header
@@ -68,12 +69,14 @@ def survey(
     likeness: resemblance.Likeness = "other"
     current = _run_of({**history, **(history.get("run") or {})}, step, header)
     if values is not None and is_readable:
-        # If the run ids are inconclusive, compare the state's tensors with the run's. The ids are inconclusive if the
-        # run was itself restored from a state whose branch the daemon no longer had.
+        # Compare the tensors if run ids cannot tell whether the state came from this run. That is the case if the state
+        # has no header, or if both descend from the same original run but share no known history. The latter happens
+        # when the run was itself restored from a state whose branch the daemon no longer had.
         is_unplaced = current.lineage == "related" and current.shared is None
         is_due = step and (header is None or (is_unplaced and step == header.step))
         likeness = topology.together(lambda: _compare(session, values) if is_due else "other", "read its EMA")
-    # Step 0 is version 1, and each push adds one. So if every step was pushed, the newest version is step + 1.
+    # The daemon numbers the initial weights (step 0) as version 1, and each push adds a version. So the newest version
+    # is step + 1, unless some steps were never pushed.
     has_gaps = newest is not None and newest["version"] <= step
     current = replace(current, match=found.match, match_step=found.step, versions=steps, values=likeness)
     # Older daemons do not list archived runs, and have at most one.
@@ -83,8 +86,8 @@ def survey(
         replace(run, match=former.match, match_step=former.step) if row["id"] == former.run else run
         for run, row in zip(archived, rows)
     ]
-    # States from earlier releases have no branch history, and their run id may now name an abandoned branch. So check
-    # by other means whether the current run includes their step.
+    # A rollback gives the run a new id, and the abandoned steps keep the old one. A state from an earlier release has
+    # only that old id and no branch history, so _is_shared() checks whether its step is also part of the current run.
     is_shared = current.lineage == "related" and header is not None and _is_shared(current, rows, header)
     is_same_run = is_shared or (state is not None and state.is_own)
     if is_same_run:
@@ -131,7 +134,11 @@ def version_of(session: Session, run: Run, step: int, profiles: Iterable[str]) -
 
 
 def likeness_of(session: Session, stored: Tensors, values: Tensors) -> resemblance.Likeness:
-    """Returns whether loaded values equal the stored ones, exactly or after rounding. This is not a collective."""
+    """Compares loaded `values` with the `stored` ones. This is not a collective.
+
+    Returns "same" if they are equal exactly or in the model's dtype, "rounded" if they are equal after rounding to 16
+    bits, and otherwise "other".
+    """
     weights = session.source.named()
     return resemblance.likeness(
         [
@@ -187,8 +194,9 @@ def parameters_of(session: Session) -> dict[str, list[torch.Tensor]]:
 
 def _recognize(session: Session, checksum: int) -> Recognition:
     trainer, topology = session.registered(), session.topology
-    # All ranks first send their checksums without waiting for the result. Otherwise a rank with unchanged weights, like
-    # a frozen pipeline stage, would get the daemon's previous answer at once, and the others would time out.
+    # The daemon answers once it has a checksum from every rank, and it remembers those of the previous query. A rank
+    # whose weights have not changed, like a frozen pipeline stage, would thus get the old answer at once, and the
+    # others would time out waiting for it. So all ranks first send their checksums, and ask only after a barrier.
     if topology.world > 1:
         with contextlib.suppress(Error):
             trainer.recognize(checksum, 0)
@@ -255,14 +263,21 @@ def _seed_in(session: Session, tensors: Tensors, metadata: Mapping[str, str]) ->
 
 
 def _with_shared_past(shards: Sequence[Run]) -> tuple[Run, ...]:
-    """Lets shards with unknown run ids inherit the other shards' lineage. Resharding gives a node new run ids."""
+    """Copies `lineage` and `shared` from the ranks whose run id is related to the loaded state to the other ranks.
+
+    Resharding can give a node a new run id, so an unrelated id on some ranks does not prove that it is a different run.
+    """
     known = [run for run in shards if run.lineage != "other"]
     past = _weakest(known or shards)
     return tuple(run if run in known else replace(run, lineage=past.lineage, shared=past.shared) for run in shards)
 
 
 def _weakest(runs: Sequence[Run]) -> Run:
-    """Combines the ranks' findings about one run, keeping the weakest evidence for each field."""
+    """Merges each rank's description of the same run into one, taking the most cautious value of each field.
+
+    For example, the result has only the versions that all ranks have, and `values` is "same" only if it is on all
+    ranks.
+    """
     matched = max(runs, key=lambda run: (_WEAKEST_LAST.index(run.match), -run.match_step))
     return replace(
         matched,

@@ -22,7 +22,10 @@ class Adapter:
 
     _engine: Engine
     _uncalled: tuple[str, ...] = ()
-    """Members that the third-party class uses in its update. emad never uses them, so overriding has no effect."""
+    """The methods and attributes, such as get_decay(), through which the replaced third-party class computes its EMA.
+
+    Here the daemon computes the EMA without them, so overriding one has no effect and causes a warning.
+    """
 
     @property
     def name(self) -> str:
@@ -36,7 +39,10 @@ class Adapter:
 
     @property
     def every(self) -> int:
-        """The number of updates per copy of the weights. With ``every="auto"`` it is 1 until a value is chosen."""
+        """The weights are sent to the daemon once in this many updates.
+
+        With ``every="auto"`` this is 1 until emad has chosen an interval.
+        """
         return self._engine.every.value
 
     @property
@@ -115,9 +121,9 @@ class Adapter:
     def close(self) -> None:
         """Stops updating the EMA and frees the staging memory. Logs how many updates were not averaged, if any.
 
-        The daemon keeps the EMA, and this object can still read, swap and save it. If the daemon no longer has that
-        version, a read raises ``emad.NoVersionError``. A state that you load stays in this process, and updates raise
-        ``emad.ClosedError``.
+        The daemon keeps the EMA, and this object can still read, swap and save it as it was at ``close()``. If the
+        daemon no longer has that version, a read raises ``emad.NoVersionError``. A state dict that you load after
+        ``close()`` is kept in this process and is not sent to the daemon. Updates raise ``emad.ClosedError``.
         """
         self._engine.close()
 
@@ -142,7 +148,10 @@ class Adapter:
         """Called when the script has saved or scored the EMA."""
 
     def _warn_of_overrides(self) -> None:
-        """Warns if a member in `_uncalled` is overridden. Call it in each update, as scripts may patch at any time."""
+        """Warns if the script has overridden a method or attribute that emad never uses (see `_uncalled`).
+
+        Call this in every update, because a script may monkey-patch the object at any time.
+        """
         own, kind = self.__dict__, type(self)
         # For emad's own classes, look only in the class's __dict__, because getattr() is slow for missing attributes.
         defined = vars(kind) if kind.__module__ == "emad.torch" else None
@@ -200,8 +209,8 @@ class ModuleAverage(Adapter):
     def copy_to(self, model: torch.nn.Module) -> None:
         """Copies the EMA into a model permanently.
 
-        The model that is being trained keeps its integer buffers, such as counters. Any other model gets all tensors of
-        ``.ema``.
+        If ``model`` is the one that is being trained, it keeps its own integer buffers, such as counters. Any other
+        model receives all tensors, including those buffers.
 
         Args:
             model: The model, with or without its wrappers.

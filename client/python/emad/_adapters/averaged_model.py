@@ -113,7 +113,7 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         # this value equals Engine.generation, which increases when a state is loaded. -1 means out of sync.
         self._own_generation = -1
         self._counter, self._is_strict = Counter(), False
-        # Calls such as train() and to() that are applied to `.module` once it is created.
+        # `.module` is created lazily. Calls such as train() and to() are queued here until then (see _changed()).
         self._changes: dict[object, Callable[[torch.nn.Module], Any]] = {}
         # During load_state_dict(): the entries for `.module`, and the extra data that emad saved with them.
         self._loading: tuple[Mapping[str, Any], Mapping[str, Any] | None] | None = None
@@ -160,9 +160,10 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
 
     @property
     def module(self) -> torch.nn.Module:
-        """A copy of the model without its wrappers that has the averaged values whenever it is called or read.
+        """A copy of the unwrapped model that holds the average. It is brought up to date whenever it is called or read.
 
-        Casting it does not cast the average. Values that are written into it, as by ``update_bn``, become the average.
+        Casting this module does not change the precision of the stored average. Values that you write into the module,
+        for example with ``update_bn``, become the average.
         """
         return self._engine.averaged.current()
 
@@ -212,7 +213,8 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
             raise
         return self
 
-    # named_children() and named_modules() are redefined only because earlier releases had them in this class.
+    # named_children() and named_modules() behave exactly as in nn.Module. They are defined here only because earlier
+    # releases of emad defined them in this class.
     named_children = torch.nn.Module.named_children
 
     def named_modules(self, *arguments: Any, **options: Any) -> Iterator[Any]:
@@ -280,11 +282,11 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         return layout
 
     def load_state_dict(self, state_dict: Mapping[str, Any], strict: bool = True, assign: bool = False) -> Any:
-        """Loads a state of this class or of torch's, and resumes the run that saved it.
+        """Loads a state dict saved by this class or by torch's AveragedModel, and resumes the run that saved it.
 
         Args:
-            state_dict: The state. The module's own ``load_state_dict()`` reads it, so older layouts of the model work
-                as well.
+            state_dict: The state to load. It goes through the model's own loading code, so a model that converts
+                checkpoints of its older versions does that here too.
             strict: As for ``torch.nn.Module.load_state_dict``.
             assign: As for ``torch.nn.Module.load_state_dict``.
 
@@ -364,7 +366,10 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         Original.__setstate__(self, state)  # type: ignore[no-untyped-call]
 
     def _load_from_state_dict(self, state_dict: Any, prefix: str, local_metadata: Any, *others: Any) -> None:
-        """Records the entries for `.module`. PyTorch calls this even when a parent module loads the state dict."""
+        """Keeps the state dict's entries for `.module`, for _end_loading() to send to the daemon.
+
+        PyTorch calls this method, but not load_state_dict(), when the state is loaded through a parent module.
+        """
         if self._loading is None:
             self._adopt(self._engine.averaged.temporary())
             values = _inside(state_dict, prefix)
@@ -404,7 +409,11 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         self._load(with_precision_of(precise, loaded), count, extras, is_loaded=True)
 
     def _adopt(self, temporary: torch.nn.Module | None) -> bool:
-        """Replaces `.module` by a temporary copy for PyTorch to save or load. The caller must restore `_modules`."""
+        """Registers `temporary` as the submodule `module`, so that PyTorch's own code saves or loads that copy instead.
+
+        Returns False and does nothing if `temporary` is None. Otherwise the caller must restore `self._modules`
+        afterwards.
+        """
         if temporary is not None:
             self.__dict__["_modules"] = {**dict(dict.items(self._children)), "module": temporary}
         return temporary is not None
@@ -417,7 +426,8 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         counted = None if state.header is None else state.header.count.updates - state.header.count.uncounted
         if count is not None and counted != int(count):
             state = states.with_extras(values, int(count), None, extras if state.header is None else None)
-        # The `.module` of a sharded model lacks the model's state_dict hooks, so the keys are plain attribute paths.
+        # The keys of `values` are attribute paths, which may differ from the keys of the model's own state_dict(). For
+        # a sharded model, for example, `.module` is a copy that lacks the model's state_dict hooks.
         state = dataclasses.replace(state, is_as_saved=False, is_strict=is_strict)
         self._engine.reconfigure(state=state, is_loaded=is_loaded)
         self._show_count()
@@ -470,9 +480,10 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
             self._own_generation = -1 if is_skipped else engine.generation
 
     def _prepare_own(self, own: OwnFunction, model: torch.nn.Module) -> bool:
-        """Prepares the engine to push the custom avg_fn's local average, and returns whether that succeeded.
+        """Prepares the engine to push `own.module`, the average that a custom avg_fn computes in this process.
 
-        The engine must see the trained model first, because its weights decide whether a stored run is resumed.
+        Returns whether that succeeded. If the engine has not yet decided whether to resume the stored run, it is first
+        given `model`, because that decision depends on the model's weights and not on the average.
         """
         engine = self._engine
         return (not engine.is_pending or engine.prepare(model)) and engine.prepare(own.module)

@@ -22,7 +22,10 @@ class FinalWeights:
     """
 
     def __init__(self, ema: CallbackEMA, model: torch.nn.Module, keeps_raw: bool) -> None:
-        """Call this before the EMA is copied into the model. `keeps_raw` is False on ranks that save no weights."""
+        """Backs up the model's raw weights, so create this object before the EMA is copied into the model.
+
+        Pass `keeps_raw=False` to skip the backup if this rank will not save a checkpoint.
+        """
         self._model, self._names, self._modes = model, set(ema.averaged_names), ema.modes_of(model)
         self._raw: dict[str, torch.Tensor] = {}
         self._is_paused = False

@@ -11,7 +11,10 @@ from .._models.live import Tensors
 
 
 class ShadowList:
-    """Caches the list until the EMA changes, because scripts read `ema.shadow_params[i]` for each parameter."""
+    """Builds the `shadow_params` list, and caches it until the EMA changes.
+
+    Scripts often read `ema.shadow_params[i]` in a loop, which would otherwise rebuild the list for every parameter.
+    """
 
     def __init__(self) -> None:
         self._kept: tuple[tuple[int, int], list[torch.Tensor]] | None = None

@@ -1,8 +1,9 @@
 """Sends the requests that let the daemon undo a job's load_state_dict() calls if the job never trains.
 
-Before the first such call, the daemon notes in an "undo record" which runs are stored under the EMA's name. The job
-holds this record like a reference. Once no client holds it and no trainer is registered, the daemon restores those
-runs. Older daemons answer these requests with ProtocolError.
+This keeps a job that only evaluates an old checkpoint from replacing the stored EMA. Before the first load, the daemon
+writes an "undo record" of the runs that are stored under the EMA's name. A client postpones the undo by holding the
+record, from begin() until release(). Once no client holds it and no trainer is registered, the daemon restores the
+recorded runs. Older daemons answer these requests with ProtocolError.
 """
 
 from __future__ import annotations
@@ -16,14 +17,18 @@ from .._connection import Connection, link_of
 
 
 def begin(client: Connection, name: str) -> str:
-    """Holds the EMA's undo record, creating it if needed. Returns the run's id if the record is new, or else ""."""
+    """Creates the undo record for `name` unless it exists, and holds it, which postpones the undo until release().
+
+    Returns the id of the run that an undo would restore, or "" if the record already existed.
+    """
     return _ask(client, name, abi.EMAD_UNDO_BEGIN)[0]
 
 
 def release(client: Connection, name: str) -> tuple[str, int]:
-    """Releases this client's hold on the undo record, and waits for any undo that this triggers.
+    """Releases this client's hold on the undo record. If the daemon can now undo the loads, waits until it has.
 
-    Returns the id and step of the run that is then stored under `name`. The id is "" if the record still exists.
+    Returns the id and step of the run that is then stored under `name`. The id is "" if the undo is still postponed,
+    for example because another client holds the record.
     """
     return _ask(client, name, abi.EMAD_UNDO_RELEASE)
 

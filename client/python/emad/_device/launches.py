@@ -7,8 +7,9 @@ from typing import Any
 
 from .._push.pace import Cost
 
-# CUDA busy-waits while a stream's launch queue is full, so waiting looks like CPU work. An update with this many
-# launches may have filled the queue, so its time is reported as Cost.copy instead of Cost.work.
+# When a CUDA stream's launch queue is full, the next launch spins until there is room, so waiting for the GPU looks
+# like CPU work. An update with at least this many launches may have filled the queue. Its time is therefore reported as
+# waiting (Cost.copy) instead of as computing (Cost.work).
 _MAY_BLOCK_COUNT = 128
 
 
@@ -16,7 +17,11 @@ class Launches:
     """Counts and times the kernel launches and copies of one update."""
 
     def __init__(self, training: Any) -> None:
-        """`training` is the training stream. Time is counted only once that stream has finished its earlier work."""
+        """`training` is the CUDA stream on which the model is trained.
+
+        Launching costs nothing while that stream is still busy with earlier kernels, so only the time after they have
+        finished is counted.
+        """
         self._began, self._reached = time.monotonic(), training.record_event()
         self._count = 0
         self._is_idle = self._was_busy = False

@@ -27,7 +27,10 @@ def check_version(framework: str, installed: str) -> None:
 
 
 def check_alone(callback: object, others: Iterable[object]) -> None:
-    """Raises ValueError if the Trainer has another callback that validates and saves an EMA as the model."""
+    """Raises ValueError if `others`, the Trainer's weight-averaging callbacks, includes any besides `callback`.
+
+    Each of them swaps its own average into the model for validation and saving, so two would conflict.
+    """
     for other in others:
         if other is not callback:
             raise ValueError(

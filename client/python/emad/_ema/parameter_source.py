@@ -29,7 +29,10 @@ from .source import Read, Tensors, WeightSource
 
 
 class _Table(dict[int, Any]):
-    """The parameters by index: those passed to ParameterSource.holding() if it is active, or else the original ones."""
+    """Maps an index to its parameter, which by default is looked up in the weak `references`.
+
+    The dict itself is empty, except while ParameterSource.holding() fills it with parameters to use instead.
+    """
 
     def __init__(self, references: Sequence[Callable[[], Any]]) -> None:
         super().__init__()
@@ -63,7 +66,9 @@ class ParameterSource(WeightSource):
 
         def bury(index: int, is_at_end: Callable[[], bool] = sys.is_finalizing) -> None:
             alive = source()
-            if alive is not None and not is_at_end():  # Module globals are cleared at interpreter shutdown.
+            # Do nothing at interpreter shutdown, when module globals may already have been cleared. For the same
+            # reason, sys.is_finalizing is bound as a default argument.
+            if alive is not None and not is_at_end():
                 alive.on_parameter_freed(index)
 
         self._references = [
@@ -78,7 +83,11 @@ class ParameterSource(WeightSource):
         self.reset()
 
     def adopt(self, names_at_daemon: Callable[[], Collection[str] | None]) -> None:
-        """Skips quantized parameters, unless an earlier release has registered them in the stored run."""
+        """Selects the parameters to send to the daemon, which are all but the quantized ones.
+
+        Earlier releases of emad sent quantized parameters too. Those that the stored run already has stay selected, so
+        that the run can be resumed.
+        """
         known = (names_at_daemon() if self._unreadable else None) or ()
         self._use([one for one in self.all if one.name not in self._unreadable or canonical_name(one.name) in known])
 

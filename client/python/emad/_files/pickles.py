@@ -115,7 +115,10 @@ class Content:
     def __init__(self, found: Any) -> None:
         self._known: dict[int, tuple[Any, Any]] = {}
         self.classes: list[str] = []
-        """The classes that were not imported. `data` has only the raw attributes of their instances."""
+        """The names of the pickled classes that were replaced by placeholders, except those of the standard library.
+
+        Their code has not run, so in `data` each instance is just a dict of its pickled contents.
+        """
         self.data = self._data_of(found)
 
     def _data_of(self, value: Any) -> Any:

@@ -121,7 +121,7 @@ class Plan:
     def __init__(
         self, places: Places, group: Any, name: str, daemon: Daemon, split: Split | None, placement: Placement | None
     ):
-        """This is a collective: all ranks of `group` must call it. None means the default process group."""
+        """This is a collective: all ranks of `group` must call it. `group=None` means the default process group."""
         every = _gather_rank_infos(places, group, name, daemon, split, placement)
         self.placement = placement
         _check_split(every)
@@ -141,7 +141,11 @@ class Plan:
         self.ballot = int(every[0].mark, 16)
         self._steps = torch.zeros(STEPS_SHAPE, dtype=torch.float64, device="cpu")
         self.further: dict[str, Held] = {}
-        """Tensors to average besides the model's: with several nodes, STEPS, a fingerprint of the averaged steps."""
+        """Extra tensors that are averaged along with the model's. It is empty on a single node.
+
+        With several nodes it holds STEPS, a tensor that is filled with a hash of the step number before each push. If
+        its EMA differs between two nodes, they have not averaged the same steps.
+        """
         if len(nodes) > 1:
             one = Held(STEPS, STEPS_SHAPE, torch.float64, False, [whole_box(STEPS_SHAPE)], lambda: self._steps)
             self.further[STEPS] = one
@@ -162,7 +166,8 @@ class Plan:
         self.tensors = {key: (box.extent, *whole[box.tensor][1:]) for key, box in self.boxes.items()}
         self.own = _owned(here, self.boxes, whole, self.rank)
         """Maps each tensor that this node's daemon stores to the (offset, extent) of the slices this rank pushes."""
-        # Aliases of tied weights that the daemon's existing run stores as separate tensors.
+        # The resumed run may store a tied weight once under each of its names. This maps the redundant names to the
+        # first one, so that reset() can drop them when a new run starts.
         self._twice = {name: first for name, first in all_tied.items() if {name, first} <= whole.keys()}
         self._name_tied()
 
@@ -192,7 +197,10 @@ class Plan:
             )
 
     def reset(self) -> None:
-        """Makes a new run store each tied weight once, even if the previous run stored it under several names."""
+        """Updates the plan for a new run, which stores each tied weight under one name only.
+
+        The previous run may have stored a separate copy under each of the weight's names.
+        """
         self.tied.update(self._twice)
         for key in [key for key, box in self.boxes.items() if box.tensor in self._twice]:
             del self.boxes[key], self.tensors[key]
@@ -236,7 +244,10 @@ class Plan:
             return transfer.exchange(sent, self._group)
 
     def keep_id(self, average: str | None) -> None:
-        """Reuses the id of the stored EMA, if it has one, so that its old and new shards still count as one EMA."""
+        """Replaces this launch's new id in the `emad.nodes` attribute by `average`, the id of the resumed EMA, if any.
+
+        Readers take shards with the same id for one EMA, so the id must stay the same across launches.
+        """
         if average is not None:
             self.attributes[MARK]["id"] = average
             self.is_marked = True
@@ -264,9 +275,10 @@ class Plan:
         return self.node_count > 1 and self.has_ranges
 
     def scattered(self, shapes: Mapping[str, tuple[int, ...]]) -> list[str]:
-        """Returns the names of the tensors that some node does not hold in full, or [] unless `has_scattered`.
+        """Returns the names in `shapes` of the tensors that at least one node holds only in part.
 
-        If `has_scattered` is true, this is a collective: all ranks must call it.
+        If `has_scattered` is false, it returns [] without checking. Otherwise this is a collective: all ranks must call
+        it.
         """
         if not self.has_scattered:
             return []
@@ -286,7 +298,10 @@ class Plan:
             yield name, self.share(parts.get(name, []), lambda _: True)
 
     def begin_step(self, step: int | None) -> None:
-        """Fills the STEPS tensor with a hash of the step that is pushed next, or with zeros if `step` is None."""
+        """Prepares the extra tensor in `self.further`, if there is one, for the push of `step`.
+
+        The tensor is filled with a hash of `step`, or with zeros if `step` is None.
+        """
         if self.further:
             self._steps.copy_(torch.tensor(0 if step is None else steps_at(step), dtype=torch.float64, device="cpu"))
 
@@ -318,7 +333,7 @@ class _Member(NamedTuple):
 
 
 class ShardPlaces:
-    """Refers to the slices that this rank pushes, as Places does to the tensors of an unsharded module."""
+    """Locates the slices that this rank pushes. It is the counterpart of Places for a sharded model."""
 
     def __init__(self, plan: Plan, whole: Places):
         self.module = whole.module
@@ -388,7 +403,11 @@ class ShardPlaces:
         return values
 
     def pushed_of(self, state: Mapping[str, torch.Tensor]) -> dict[str, list[torch.Tensor]]:
-        """Returns the slices that this rank pushes, cut from `state`, whose tensors are shaped as at the daemon."""
+        """Returns the slices that this rank pushes, cut from the tensors in `state`.
+
+        `state` has the names and shapes that this node's daemon stores. With several nodes, each of its tensors may be
+        only a part of the full tensor.
+        """
         found: dict[str, list[torch.Tensor]] = {}
         for name, members in self._members.items():
             begin = self._plan.boxes[name].offset
@@ -397,16 +416,17 @@ class ShardPlaces:
         return found
 
     def _check_own_shards(self, state: Mapping[str, torch.Tensor]) -> None:
-        """Raises ManifestError if several ranks have loaded the shards that a single rank saved.
+        """Raises ManifestError if ranks that hold different shards have all loaded the same rank's shard.
 
-        Megatron's shards have the same names and shapes on all ranks, so only equal values reveal this mistake. This is
-        a collective: all ranks must call it.
+        Megatron's shards have the same names and shapes on all ranks, so the only sign of this mistake is that `state`
+        has the same values on those ranks. This is a collective: all ranks must call it.
         """
         mine = {}
         for name, held in self.held.items():
             if name in state and len(held.shape) > 1:
                 given, own = (one.detach().flatten()[:_SAMPLE_COUNT].tolist() for one in (state[name], held.own()))
-                if given != own and len(set(given)) > 1:  # constant initial values are equal on all ranks
+                # Skip constant tensors, such as zero-initialized ones, which are rightly the same on all ranks.
+                if given != own and len(set(given)) > 1:
                     mine[name] = [(part.key, part.box.offset) for part in held.placed], given
         for other in self._plan.all_gather("samples of the shards", mine):
             names = [name for name in mine if name in other and mine[name][0] != other[name][0]]
@@ -454,7 +474,8 @@ class _Table:
         own = self._held.own()
         if self._is_all:
             return own
-        # Return the same view object while the memory is unchanged, so that the next update can skip its checks.
+        # Reuse the view until the local tensor is replaced or moves in memory. An update that gets the same tensor
+        # objects as the previous one does not have to inspect them again (see _push/reading.py).
         if self._own is not own or self._address != own.data_ptr():
             self._own, self._address = own, own.data_ptr()
             self._part = self._box.in_own(own.detach())
@@ -481,13 +502,17 @@ def _describe_tensors(
 
 
 def _mark_of(every: list[_Told], daemons: list[int], own: int) -> dict[str, Any]:
-    """Returns the `emad.nodes` attribute, by which readers match this node's shard with those of the other nodes."""
+    """Returns the `emad.nodes` attribute for the daemon `own`.
+
+    It says which EMA and which shard of it this node stores, so that readers can assemble the EMA from all nodes.
+    """
     held: dict[int, set[tuple[str, Any]]] = {daemon: set() for daemon in daemons}
     for info in every:
         held[info.daemon].update((name, box) for name, (*_, boxes) in info.tensors.items() for box in boxes)
     shards = list(dict.fromkeys(map(frozenset, held.values())))  # nodes with the same slices count as one shard
     launch = every[0].mark
-    # A new run uses the launch's id as its own. On resume, keep_id() restores the stored "id".
+    # "id" identifies the EMA and "launch" this start of the job. They are equal for a new EMA. When the job resumes a
+    # stored EMA, Plan.keep_id() replaces "id" by the stored one.
     return {
         "id": launch,
         "node": daemons.index(own),
@@ -523,7 +548,10 @@ def _check_split(every: list[_Told]) -> None:
 
 
 def _replicated(every: list[_Told], rank: int) -> dict[str, list[str]]:
-    """Returns the parameters that `rank` replicates with other ranks, grouped by a hex bitmask of those ranks."""
+    """Returns the names of the parameters of which other ranks hold the same slices as `rank`.
+
+    The names are grouped by the set of ranks that hold those slices, written as a hex bitmask: "5" is ranks 0 and 2.
+    """
     found: dict[tuple[int, ...], list[str]] = {}
     for name, own in sorted(every[rank].tensors.items()):
         if own[3] and not own[2]:
@@ -534,9 +562,10 @@ def _replicated(every: list[_Told], rank: int) -> dict[str, list[str]]:
 
 
 def _tied_in(every: list[_Told], known: Collection[str]) -> dict[str, str]:
-    """Maps each alias of a tied weight to the name that the daemons store. Names in `known` never become aliases.
+    """Maps each additional name (alias) of a tied weight to the name under which the daemons store that weight.
 
-    An alias counts only if the two names are tied on every rank that holds the alias.
+    An example is {"lm_head.weight": "embed.weight"}. A name is not treated as an alias if it is in `known`, the names
+    that the daemons already store, or if some rank has a tensor of that name that is not tied to the weight.
     """
     alike = {tuple(names): None for info in every for names in info.alike}
 
@@ -557,7 +586,9 @@ def _boxes_at(node: list[_Told], whole: Mapping[str, Any], is_part: bool) -> dic
         if not is_part:
             held = [(begin, shape)]
         elif has_no_elements:
-            held = [(begin, begin)]  # store an empty slice, so that this tensor's EMA has the same dtype on all nodes
+            # This node's ranks have the tensor, but none of its elements. Store an empty slice anyway, so that this
+            # daemon knows the tensor and gives its EMA the same dtype as the other daemons do.
+            held = [(begin, begin)]
         for offset, extent in joined(held):
             box = NodeBox(tensor, shape, offset, extent)
             found[box.name] = box

@@ -34,7 +34,8 @@ _FLAGS = ("training", "requires_grad", "requires_grad_")
 _WRITING = frozenset(("data", "detach", "no_grad", "inference_mode", "load_state_dict", "weight"))
 _STORING = frozenset(("setattr", "delattr", "clear", "cache_clear", "pop", "register_buffer"))
 _ADAPTER_LAYERS_MAX = 4  # An adapter has at most this many layers with parameters: a base, two factors and a scale.
-_ROUNDINGS_MAX = 4  # Bounds the error of merging and unmerging an adapter, in units of eps * the largest weight.
+# Merging and unmerging an adapter changes a weight tensor by at most _ROUNDINGS_MAX * finfo.eps * weight.abs().max().
+_ROUNDINGS_MAX = 4
 
 Target = Any
 """Either a module or an iterable of parameters."""
@@ -47,7 +48,10 @@ class Modes:
     """Temporarily switches the layers that override train() or eval() to training mode."""
 
     def __init__(self, target: Target, kept: Collection[str] = ()) -> None:
-        """`kept` names layers to switch to eval mode instead, because they were in eval mode during the EMA updates."""
+        """`kept` has the paths of the layers that were in eval mode during the EMA updates.
+
+        These layers are switched to eval mode, and all others to training mode.
+        """
         found = [(path, layer, path not in kept) for path, layer in own_layers(target)]
         self._layers = [one for one in found if _may_switch(one[1])]
         self._skipped = [one for one in found if not _may_switch(one[1]) and _may_write(one[1])]
@@ -57,7 +61,10 @@ class Modes:
 
     @contextlib.contextmanager
     def training(self) -> Iterator[None]:
-        """Keeps the layers in training mode inside the with block. It is safe to retry after Ctrl-C."""
+        """Switches the layers to training mode (or eval mode, if they are in `kept`) for the with block.
+
+        If Ctrl-C interrupts the switch back, running the block again still restores the original modes.
+        """
         try:
             self._enter()
             yield
@@ -71,7 +78,11 @@ class Modes:
 
     @uncompiled
     def remember(self) -> None:
-        """Backs up the weights of the layers that are in eval mode, so that unround() can restore them."""
+        """Backs up the weights of the layers that are in eval mode. Call it before training().
+
+        A LoRA layer unmerges its adapter in train() and merges it again in eval(), which leaves rounding errors in its
+        weights. unround() removes them with this backup.
+        """
         layers = (layer for _, layer, _ in self._layers if not layer.training)
         self._merged = [(layer, one, to_cpu(one, copy=True)) for layer in layers for one in _merging_tensors(layer)]
 
@@ -117,7 +128,11 @@ class Modes:
 
 
 class TrainedModes:
-    """Tracks the layers, such as frozen ones, that stay in eval mode. Their EMA averages eval-mode weights."""
+    """Records which layers were in eval mode at every update of the EMA, as frozen layers often are.
+
+    The EMA of such a layer averages its eval-mode weights, for example with LoRA merged in. So the layer must also be
+    in eval mode when the EMA is written into it.
+    """
 
     def __init__(self, target: Target) -> None:
         self._layers = [(path, weakref.ref(layer)) for path, layer in own_layers(target)]
@@ -132,9 +147,10 @@ class TrainedModes:
             self._has_updates = True
 
     def of(self, target: Target, updates: int) -> Modes:
-        """Returns the Modes for writing the EMA into `target`.
+        """Returns a Modes object that switches the layers of `target` to the modes in which they were averaged.
 
-        If the EMA was loaded and has not been updated since, all layers are assumed to have been in training mode.
+        Those modes are unknown if the EMA already counts `updates` from a checkpoint, but has had none in this process.
+        All layers are then assumed to have been in training mode.
         """
         is_known = self._has_updates or updates == 0
         return Modes(target, {path for path, _ in self._in_eval} if is_known else ())
@@ -168,9 +184,10 @@ def _in_eval(layers: list[tuple[str, weakref.ref[torch.nn.Module]]]) -> list[tup
 
 
 def _may_switch(layer: torch.nn.Module) -> bool:
-    """Returns whether it is safe to call the layer's train().
+    """Returns whether the layer's train() can be assumed to only switch its mode.
 
-    If a whole model's train() does not take just `mode`, it may start a training run, as Ultralytics' YOLO does.
+    Some models, such as Ultralytics' YOLO, override train() to run a whole training loop. So train() is trusted only if
+    its sole parameter is `mode`, or if the layer is too small to be a whole model.
     """
     return list(inspect.signature(layer.train).parameters) == ["mode"] or _is_small(layer)
 
@@ -255,7 +272,11 @@ def _names_in(code: types.CodeType) -> Iterator[str]:
 
 
 def _table(layer: torch.nn.Module, name: str) -> dict[str, Any]:
-    """Returns the non-None entries of a dict such as `_parameters`, without triggering a refresh of an EMA module."""
+    """Returns the non-None entries of `layer._parameters` or `layer._modules`, as selected by `name`.
+
+    In a module that holds the EMA, these are dict subclasses that fetch the latest EMA when they are read (see
+    live.py). Calling dict.items() directly avoids that.
+    """
     table = vars(layer).get(name)
     return {key: one for key, one in dict.items(table) if one is not None} if isinstance(table, dict) else {}
 
@@ -276,7 +297,11 @@ def _parameters_in(model: torch.nn.Module) -> Iterator[torch.Tensor]:
 
 
 def _merging_tensors(layer: torch.nn.Module) -> list[torch.Tensor]:
-    """Returns the float weights of an adapter-like layer, or [] for a whole model, which is too big to back up."""
+    """Returns the parameters that a layer's train() or eval() may modify, for example by merging a LoRA adapter.
+
+    These are its ordinary floating-point parameters of at least 16 bits. If the layer is a whole model, the result is
+    [], because backing up all of its parameters would cost too much.
+    """
     found = filter(is_plain, _parameters_in(layer) if _is_small(layer) else ())
     wide_floats = (one for one in found if one.is_floating_point() and one.element_size() > 1)
     return [one for one in wide_floats if one.numel()]
@@ -312,6 +337,7 @@ def all_modules() -> list[torch.nn.Module]:
     for kind in kinds:  # The loop also visits the subclasses that it appends.
         kinds += type.__subclasses__(kind)
     ids, objects = set(map(id, kinds)), gc.get_objects()
-    # Filter in C only, so that the GIL is not released. `objects` also references objects that other threads are still
-    # building, and those threads must not run while it does.
+    # Use only iterators that are implemented in C, because a Python loop would let other threads run. That is unsafe
+    # while `objects` exists: it holds references to objects that those threads have not finished building, such as a
+    # tuple that CPython can resize only while nothing else refers to it.
     return list(compress(objects, map(ids.__contains__, map(id, map(type, objects)))))

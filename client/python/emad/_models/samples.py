@@ -19,7 +19,10 @@ class _Run(NamedTuple):
     """Locates the sample of a tensor: consecutive values from the middle of its memory."""
 
     order: list[int]
-    """The dimensions, sorted by descending stride. It locates the same elements if the memory format changes."""
+    """The tensor's dimensions at sampling time, sorted by descending stride.
+
+    Permuting by this order finds the same elements even after the tensor is converted to channels_last, for example.
+    """
     strides: tuple[int, ...] | None
     """The strides at sampling time, or None if the tensor's memory has gaps or overlaps."""
     begin: int
@@ -54,9 +57,10 @@ class Samples:
         return zlib.crc32(b"".join(bytes(_bytes_of(values).tolist()) for values in self._values))
 
     def are_same(self, tensors: Sequence[torch.Tensor]) -> bool:
-        """Returns True if the sampled values are unchanged since take(). The tensors must not have moved in memory.
+        """Quickly checks that the sampled values are unchanged since take(). The tensors must not have moved in memory.
 
-        False is inconclusive: call written() to find out.
+        False does not prove a change: it is also returned if the memory cannot be read directly, as on a GPU. Call
+        written() for a definite answer.
         """
         if self._memory is None or list(map(torch.Tensor.numel, tensors)) != self._lying[1]:
             return False

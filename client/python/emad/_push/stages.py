@@ -28,7 +28,7 @@ class Stages:
     """The trainer's lock, which is reentrant."""
     loan: Loan
     has_one: bool
-    """Whether the daemon allocates a second staging buffer only on request."""
+    """Whether the trainer starts with one staging buffer to save memory. The daemon adds a second one on request."""
     byte_count: int
     """The size of one copy of the weights, in bytes."""
 
@@ -56,19 +56,30 @@ class Stages:
         _library.check(self.library.emad_stage_return(self._open_handle(), byref(mapped), stage))
 
     def push(self, step: int, mapped: CStages, stage: int, fill: Any, context: int) -> Error | None:
-        """Pushes a buffer in the background, once fill(context) has returned. Returns the error of an earlier push."""
+        """Sends the staging buffer `stage` to the daemon in the background, and returns at once.
+
+        A thread of the C library first calls `fill(context)`, a C callback that must block until the buffer is filled.
+        If an earlier background push has failed, its error is returned, and this push starts anyway.
+        """
         handle = self._open_handle()
         return begin_push(
             lambda: int(self.library.emad_stage_push_begin(handle, step, byref(mapped), stage, fill, context))
         )
 
     def reserve(self) -> Error | None:
-        """Makes the library's thread wait for a free staging buffer. Returns the error of an earlier push."""
+        """Asks the C library's background thread to obtain a free staging buffer, and returns at once.
+
+        The caller can then poll with settle() and stay responsive to Ctrl-C. If an earlier background push has failed,
+        its error is returned.
+        """
         handle = self._open_handle()
         return begin_push(lambda: int(self.library.emad_reserve_begin(handle)))
 
     def omit(self, step: int) -> None:
-        """Counts a step whose weights could not be pushed, as lost or skipped."""
+        """Records that the weights of `step` could not be pushed.
+
+        The step is counted as skipped if the trainer's policy is "skip", and otherwise as lost.
+        """
         self.library.emad_push_omit(self._open_handle(), step)
 
     def check(self) -> None:

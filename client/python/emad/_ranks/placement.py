@@ -41,7 +41,10 @@ def is_placeable(module: torch.nn.Module) -> bool:
 
 
 def placement_of(module: Any) -> Placement:
-    """Returns the positions of a module's tensors in the full model. Raises TypeError if any is partly unknown."""
+    """Returns where each of the module's local tensors belongs in the full model.
+
+    Raises TypeError if sharded_state_dict() does not account for every element of a tensor.
+    """
     stages = [module] if hasattr(module, "sharded_state_dict") else module
     # Call sharded_state_dict() before reading tensor addresses, because an MoE router replaces its bfloat16 expert bias
     # by a float32 tensor when it is saved.

@@ -1,8 +1,11 @@
-"""Builds the Facts for a decision from what the ranks have observed (script.py) and what the daemon stores (runs.py).
+"""Collects the Facts from which decision.py decides whether to resume a stored run or to start a new one.
 
-Whether a collective is called depends only on values that are equal on all ranks: the options, the phase, the combined
-observation and the decision. The exceptions are observe_job() and is_loaded_late(), which skip collectives if the name
-had no stored run.
+They come from what the ranks have observed of the script (script.py) and from what the daemon stores (runs.py).
+
+All ranks must call the same collectives, or the job hangs. So whether one is called may depend only on values that are
+equal on all ranks: the options, the phase, the combined observation and the decision. There are two exceptions, both
+for a name that had no stored run: observe_job() and is_loaded_late() skip their collective if this rank has seen no
+checkpoint load.
 """
 
 from __future__ import annotations
@@ -47,11 +50,16 @@ class Inquiry:
         """The facts that were known when the EMA was constructed: the options, and the step of the stored run."""
         self.first = Decision(Action.WAIT, Reason.UNDECIDED)
         """The decision that was made at construction."""
-        # Whether every rank can detect a checkpoint load. A frozen pipeline stage cannot, as it has no optimizer state.
+        # Whether every rank can tell by itself that the script has loaded a checkpoint. A rank tells by the state of
+        # its optimizer, so a pipeline stage whose parameters are all frozen cannot.
         self._all_see_loads = False
 
     def decide_at_construction(self, script: Script) -> bool:
-        """Sets `self.first`. Returns whether the job has just created a run under a name that has archived runs."""
+        """Makes the initial resume decision, and stores it in `self.first`.
+
+        Returns whether the job could still resume an archived run: the constructor has just created a new run, the name
+        has archived ones, and the script has not passed `resume`.
+        """
         session, topology, trainer = self._session, self._session.topology, self._session.trainer
         is_created = trainer is not None and not (trainer.resumed and trainer.version)
         may_restore = is_created and not session.is_unnamed and session.options.resume is None
@@ -62,8 +70,8 @@ class Inquiry:
         self._actions.is_created, self._all_see_loads = all(are_created), all(see_loads)
         facts = self._facts("construction", script, exchange(session, Observation(*script.optimizer())))
         step = None if trainer is None or all(are_created) else trainer.last_step
-        # The update count depends on whether the weights match the stored run. A single rank may read that count later,
-        # but the comparison is a collective, so make it now.
+        # The EMA's update count depends on whether the model's weights match the stored run. Comparing them is a
+        # collective, so do it now, while all ranks are here. Later, the script may read the count on one rank only.
         is_compared = step is not None and not (self.opening.is_asked or topology.is_alone)
         if is_compared or session.record.mismatch == "profiles":
             facts = runs.survey(session, facts, None, session.source.named())
@@ -80,10 +88,10 @@ class Inquiry:
         return decision
 
     def observe_job(self, script: Script) -> Observation:
-        """Returns what the script has done on any rank.
+        """Returns what the script has done so far, such as optimizer steps and loads, combined over all ranks.
 
-        If the name had no stored run, the collective is skipped when each rank can see by itself that no checkpoint was
-        loaded.
+        If the name had no stored run, only a checkpoint load matters. So if every rank is able to detect a load and
+        this rank has seen none, the collective is skipped and this rank's own observation is returned.
         """
         mine = script.observe()
         is_new_name = self._session.record.phase is Phase.FRESH and script.state is None
@@ -95,9 +103,11 @@ class Inquiry:
         return exchange(self._session, mine)
 
     def is_loaded_late(self, script: Script) -> bool:
-        """Whether the script has loaded a checkpoint since construction. Called for reads in Phase.FRESH.
+        """Whether the script has loaded a checkpoint since the EMA was constructed.
 
-        This is a collective only if reads are collectives anyway, and the ranks have detected a load.
+        This is called when the script reads the EMA before its first update, and the name had no stored run. Usually
+        each rank answers for itself. If all ranks must read the EMA together anyway (several nodes, FSDP1 or ZeRO-3)
+        and they have detected a load, they agree on the answer in a collective.
         """
         topology, mine = self._session.topology, script.observe()
         reads_together = topology.plan is not None and (topology.has_other_nodes or topology.plan.has_ranges)
@@ -117,8 +127,9 @@ class Inquiry:
         facts = runs.survey(session, known, state, weights, script.first)
         is_step_unseen = self._is_step_unseen(job)
         if job.is_rewritten and not has_weights_after(facts.runs, 0):
-            # The script has overwritten the weights after an optimizer step. If they match a stored step that this job
-            # has not reached, they came from a checkpoint.
+            # The script has overwritten the weights after an optimizer step. It may have only clipped them, or it may
+            # have loaded a checkpoint. Assume a checkpoint if the new weights match those of a stored step that is
+            # later than any step this job has made.
             others = runs.survey(session, known, state, script.rewritten_weights())
             if has_weights_after(others.runs, job.steps):
                 facts, weights = others, script.rewritten_weights()
@@ -134,7 +145,7 @@ class Inquiry:
         return replace(facts, current=replace(facts.current, is_created=self._actions.is_created)), weights
 
     def is_narrow(self, state: Incoming) -> bool:
-        """Whether the state has 16-bit values although the EMA has more precision. This is not a collective."""
+        """Whether `state` seems to have lost precision by being saved in 16 bits. This is not a collective."""
         session, options = self._session, self._session.options
         has_full_precision = state.header is not None or state.is_own or options.precision == "model"
         if has_full_precision:
@@ -142,10 +153,11 @@ class Inquiry:
         return has_16_bits(boxes_in(state.profiles[options.profile]), boxes_in(session.source.named()))
 
     def expected(self, script: Script) -> Decision:
-        """Predicts the decision without a collective, for a rank that alone reads the update count, saves or scores.
+        """Predicts the resume decision without a collective.
 
-        This is the decision made at construction, unless the script has loaded weights since. Those are assumed to
-        match no stored step.
+        This is needed when only one rank reads the update count, saves the EMA or scores it. The prediction is the
+        decision made at construction, unless the script has loaded weights since. Comparing those weights with the
+        stored steps would take a collective, so they are assumed to match none.
         """
         mine, opening = script.observe(), self.opening
         is_fresh = mine.optimizer == "fresh"
@@ -153,14 +165,18 @@ class Inquiry:
         keeps_first_decision = opening.is_asked or not opening.current.step or not has_changed
         if keeps_first_decision:
             return self.first
-        # A single shard is not enough to judge whether the weights resemble the run.
+        # The weights are assumed to resemble the stored EMA unless they can be compared with it. That is not possible
+        # for a sharded model, because this rank's shard alone is not enough to judge.
         is_compared = not opening.is_sharded and mine.optimizer not in ("fresh", "absent")
         resembles = not is_compared or runs.resemblance_votes(self._session, self._session.source.named()) > 0
         run = Run(opening.current.step, resembles=resembles)
         return self.decide(Facts("peek", run, optimizer="fresh" if is_fresh else "stepped"))
 
     def surely_starts_new(self, script: Script) -> bool:
-        """Whether this rank can tell that a new run will start, without the collective that compares checksums."""
+        """Whether it is certain that the job will start a new run instead of resuming one. This is not a collective.
+
+        It returns False if the answer depends on comparing the weights with the stored run, which takes all ranks.
+        """
         mine = script.observe()
         is_unchanged = not (mine.has_other_values or mine.is_optimizer_loaded)
         is_sure = self.opening.is_asked or not self.opening.current.step or is_unchanged
@@ -195,7 +211,8 @@ class Inquiry:
 
     def _loaded(self, state: Incoming) -> Loaded:
         header, replicas = state.header, self._session.topology.replicas
-        # On other nodes of a DDP job, the state's run ids belong to rank 0's daemon and mean nothing here.
+        # In a multi-node DDP job, each node's daemon keeps its own copy of the EMA. The run ids in a saved state are
+        # those of rank 0's daemon, so ignore them if this rank uses another daemon.
         is_copy = replicas is not None and replicas.elsewhere is not None
         has_ids = header is not None and bool(header.runs) and not is_copy
         return Loaded(

@@ -122,9 +122,11 @@ def use_of(name: str) -> Use:
 
 @contextlib.contextmanager
 def taking_again(session: Session, waits: bool, leave: Callable[[], None], join: Callable[[], None]) -> Iterator[bool]:
-    """Takes the run's name back if any rank has released it, and yields whether the job has it.
+    """Registers the job under its run name again, if any rank has given the name up with Session.leave_name().
 
-    All ranks must call it.
+    Yields whether the job holds the name, which is False if another job or EMA has taken it in the meantime. All ranks
+    first unregister with `leave`, and then register with `join`. `waits` says whether to wait for a name that is in
+    use. This is a collective: all ranks must call it.
     """
     topology, has_name = session.topology, True
     is_given_back = not all(topology.gather("who has the name", session.has_name))
@@ -139,7 +141,9 @@ def taking_again(session: Session, waits: bool, leave: Callable[[], None], join:
                 stack.enter_context(taking(session, waits))
                 if is_given_back:
                     join()
-            except Error as error:  # BusyError means that the daemon of another node has the run.
+            except Error as error:
+                # Two errors only mean that the name is taken: ExistsError if another job uses it, and BusyError if the
+                # daemon of another node has the run.
                 if not any(topology.gather("why the name is refused", isinstance(error, (ExistsError, BusyError)))):
                     raise
                 has_name = False

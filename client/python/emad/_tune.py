@@ -38,10 +38,12 @@ class Trial:
     """One EMA length that `Client.tune` has evaluated.
 
     Attributes:
-        std: The length: the standard deviation of the averaged steps, as a fraction of the run.
+        std: The length of the EMA, measured as the standard deviation of its weighting over the training steps,
+            divided by the number of steps. A larger value averages over more steps.
         decay: The constant decay that gives an EMA of the same length, for comparison. Do not pass it to an EMA
             class, whose warm-up would shorten the average. Use `Tuned.advice` instead.
-        error: The error with which the snapshots reconstruct this length. Above 0.05, there are too few snapshots.
+        error: The error of approximating an EMA of this length from the saved snapshots. A value above 0.05 means that
+            there are too few snapshots.
         value: The metric, or None if the evaluation failed.
     """
 
@@ -61,14 +63,16 @@ class Tuned:
         step: The training step of the evaluated weights.
         lower: Whether lower values counted as better.
         at_edge: Whether the best length is the shortest or the longest that was evaluated.
-        few_snapshots: Whether the snapshots are too few to reconstruct lengths near the best well.
+        few_snapshots: Whether there are too few snapshots to accurately reconstruct EMAs close to the best length.
         advice: The argument that gives another run the best EMA, such as ``schedule="power:std=0.1;average=*"``.
             It is empty if all trials have the same value; `best` is then the middle one.
         own: The trial of the run's own, newest EMA. None if only snapshots are available, or if it could not be read.
         own_step: The training step of that EMA.
-        stored: The run's best score of this metric, with "step", "profile", "value" and "model" as in `Client.scores`.
-            None if it has none. If that version is no longer on disk, it is the best one that is.
-        stored_advice: How to export that version and at which step to tune, if it is better than `best`; else empty.
+        stored: The best score that was recorded for this metric during the run, or None if there is none. It has
+            "step", "profile", "value" and "model" as in `Client.scores`. If the EMA version with that score is no
+            longer on disk, this is the score of the best version that still is.
+        stored_advice: If `stored` is better than `best`, advice on how to export that version and at which step to
+            tune. Otherwise empty.
     """
 
     best: Trial
@@ -132,7 +136,7 @@ class Run:
     shown: Mapping[str, Any]
     """The result of Client.show() for the run. It is empty if only snapshots are available."""
     stored_in: str | None = None
-    """The state directories, if the run is read without a daemon."""
+    """The path in the client's dir:// URL if the run is read directly from disk, or None if a daemon serves it."""
 
 
 @dataclass(frozen=True)
@@ -254,7 +258,8 @@ def search(run: Run, objective: Objective, options: CTuneOptions, output: str | 
         info = _info(handle)
         if not info.best:
             raise NoVersionError(f"all {info.trial_count} evaluations have failed; the warnings above say why")
-        # Evaluate the run's own EMA last, so that an interrupted and resumed search does that only once.
+        # For comparison, also evaluate the EMA that the run kept during training. Do this last, because the result is
+        # not saved with the trials, so an interrupted search would have to repeat it.
         own, own_step = _own_trial(run, evaluator, Path(os.fsdecode(info.directory)), options)
         if output is not None:
             with written_as_called(output) as file:

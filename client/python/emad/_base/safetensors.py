@@ -9,7 +9,8 @@ from typing import Any
 SIZE_BYTES = 8
 _ALIGNMENT = 8
 _METADATA = b'"__metadata__":'
-_END_BYTES = 1 << 17  # The daemon puts the metadata within this many bytes of a header's end.
+# The daemon writes the metadata last, so metadata_of() first searches only this many bytes at the end of a header.
+_END_BYTES = 1 << 17
 
 TIED = "emad.tied"
 """The key of the EMA attribute that maps each alias of a tied tensor to the name under which it is stored."""
@@ -18,7 +19,10 @@ SAVED_AS = "emad.saved_as"
 """The key of the EMA attribute that says how to convert tensors to Hugging Face's saved form (_models/saved_as.py)."""
 
 LACKS = "emad.lacks"
-"""The key of the EMA attribute that summarizes the state_dict entries it lacks: {"count": 3, "first": NAME}."""
+"""The key of the EMA attribute that describes the model's state_dict entries that are missing from the EMA.
+
+Its value gives their number and the name of the first one, such as {"count": 3, "first": "head.weight"}.
+"""
 
 OWN_ATTRIBUTES = frozenset((TIED, SAVED_AS, LACKS))
 
@@ -42,7 +46,8 @@ def add_tied(tensors: dict[str, Any], metadata: Mapping[str, str]) -> None:
         for name, known in json.loads(attributes).get(TIED, {}).items():
             if known in own:
                 tensors.setdefault(name, own[known])
-            # The entry ties two whole modules, so add an alias for each tensor in the stored one.
+            # Names that end in "." stand for whole modules. For example, {"decoder.": "encoder."} makes every
+            # "decoder.X" an alias of the stored tensor "encoder.X".
             elif name.endswith(".") and known.endswith("."):
                 for tensor in filter(lambda one: one.startswith(known), own):
                     tensors.setdefault(name + tensor[len(known) :], own[tensor])

@@ -13,7 +13,8 @@ from .._connection import Connection, link_of
 from .._errors import Error, ExistsError, ProtocolError
 
 _POLL_SECONDS = 0.01
-# A short timeout suffices, because a slow daemon still releases the lock later. The caller may have waited already.
+# The timeout for unlocking is short, because the caller may already have waited for an unresponsive daemon. Timing out
+# is harmless: a slow daemon still handles the request later and releases the lock.
 _UNLOCK_SECONDS = 1.0
 
 
@@ -37,10 +38,10 @@ def unlock(client: Connection, name: str) -> None:
 
 
 def keep_run_open(client: Connection, name: str, owner: object) -> Callable[[], None]:
-    """Marks the run `name` as unfinished, so that evaluators keep waiting. Other jobs can still take the name.
+    """Marks the run `name` as unfinished, so that evaluation jobs that follow it keep waiting for new versions.
 
-    This lasts until the returned function is called or `owner` is garbage collected. It has no effect with an older
-    daemon.
+    The mark is a lock on "NAME@loaded-ID" rather than on the name itself, so other jobs can still take the name. It
+    lasts until the returned function is called or `owner` is garbage collected. It has no effect with an older daemon.
     """
     own_name = f"{name}@loaded-{os.urandom(4).hex()}"
     end = close_unless_program_ends(owner, unlock, client, own_name)

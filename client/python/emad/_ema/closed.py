@@ -29,10 +29,10 @@ class LastVersion(NamedTuple):
     """The ids under which the daemon may store the EMA's run."""
     step: int
     number: int | None
-    """The version number. Another job may have edited the EMA, which creates a new version at the same step.
+    """The version number. `step` alone is ambiguous, because a job that edits the EMA adds a version at the same step.
 
-    If it is None, `step` is only the last step at which a push was due. Other ranks may not have pushed that step yet,
-    or the daemon may have refused it.
+    None if the daemon did not confirm the last version on close. `step` is then the last step at which the weights were
+    due to be sent. The daemon may lack that step, because other ranks have not sent it yet or because it was refused.
     """
 
     def locate(self, client: Client, history: Mapping[str, Any]) -> Location:
@@ -50,7 +50,8 @@ class LastVersion(NamedTuple):
             with contextlib.suppress(NoModelError, NoVersionError):
                 with client.view(found.version, tensors=[], part=True) as view:
                     step, is_same = view.step, self.number in (None, view.version)
-                # Accept a provisional version too. It was loaded by an evaluation job, usually from this same EMA.
+                # "provisional" means that another job has loaded a saved EMA under this name and has not trained since.
+                # Accept that version too, because it is usually a checkpoint of this same EMA, loaded for evaluation.
                 if is_same or shown.get("provisional"):
                     if step < self.step or not is_same:
                         text = f"only up to step {step} of {self.step}" if is_same else "as another job has loaded it"

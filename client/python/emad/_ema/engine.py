@@ -75,7 +75,8 @@ class Engine:
         self._gather: ParamGather | None = None
         self._missing_update = MissingUpdate(self, options.name)
         self.score_feed = ScoreFeed()
-        # Restore the grad mode on exit, because Ctrl-C may keep an inner torch.no_grad() from doing so.
+        # Ctrl-C can interrupt a torch.no_grad() block in the code below before it has re-enabled gradients. This outer
+        # block then restores the caller's grad mode.
         with torch.set_grad_enabled(torch.is_grad_enabled()):
             names.take(options.name, lambda: self._open(source, options, setup), self.abandon)
 
@@ -106,12 +107,14 @@ class Engine:
     def read_count(self) -> int:
         """Returns the update count that the user's script sees.
 
-        Weights that the script has loaded since construction can change which run is resumed, and thus the count.
+        The script may have loaded a checkpoint into its model after it constructed the EMA. The model's weights decide
+        which stored run and step are resumed, so the count is determined again here until that decision is final.
         """
         may_change = self.session.record.phase is Phase.PENDING and self.is_between_updates
         if may_change and not self.session.is_closed:
             with self.lock, self.shadow.mirror.at_work():
-                # If the averaged module was written to, the script is in the middle of loading a state.
+                # Keep the current count if the script has written to the averaged copy of the model. The script is then
+                # in the middle of loading a saved EMA.
                 if not self.shadow.mirror.written():
                     self.pusher.attempt(self.resumer.peek_count)
         return self.updates
@@ -162,28 +165,32 @@ class Engine:
     ) -> None:
         """Sends the target's weights to the daemon. Does nothing during CUDA graph capture.
 
-        The adapter's method that calls this must be decorated with `in_each_step`.
+        The public update method that calls this must be decorated with `in_each_step`, which keeps torch.compile from
+        tracing it.
         """
         self.turns.training_thread, target = threading.get_ident(), modules.as_module(target)
         self.expect_no_update()
         if not self.pusher.is_recorded() and self._prepare_or_omit(target):
-            # Look for overlapped parameter all-gathers only at the first update, when the model has its wrappers.
+            # Detect whether Megatron overlaps the parameter all-gather with the forward pass. This is done at the first
+            # update, because the model may not have been wrapped yet when the EMA was constructed.
             self._gather = self._gather or ParamGather(self.session.source.parameters())
             self._modes.on_update()
             self.exporter.before_push()
-            # Check that the replicas have equal weights, except during a pending parameter all-gather, when they differ
-            # anyway. is_late() warns about that case.
+            # Check that the data-parallel replicas have equal weights. Skip the check while Megatron's parameter
+            # all-gather is still pending, because the replicas are expected to differ then. is_late() warns about that.
             if not self._gather.is_late(self.name):
                 self.topology.check.update(self.name, self.updates, self.session.source.replicated, target)
             if self.pusher.limit_every():
                 self.resumer.announce()
             self.pusher.push(loss, metadata, weight)
-            # Refresh the averaged module now if a lazy refresh is unsupported or unsafe. It is unsafe if a layer merges
-            # its weights in eval(), because the refresh could run in the middle of the merge.
+            # The averaged copy of the model is normally refreshed lazily, when the script reads it. Refresh it now if
+            # such reads cannot be detected, or if a layer merges weights in eval(), as LoRA does. The merge reads the
+            # weights, so it could trigger a refresh when it is only half done.
             needs_refresh = self.shadow.mirror.module is not None and (self._modes.may_write or not live.is_supported())
             if needs_refresh:
                 self.pusher.attempt(self.shadow.refresh)
-            # Report the memory and disk cost of `posthoc=` only now. Before a push, the daemon may lack its profiles.
+            # Log the memory and disk cost of the extra EMAs that `posthoc=` adds. This has to follow the first push of
+            # the weights, because the daemon may not have created those EMAs before then.
             interval = self.options.posthoc
             if interval is not None and self._should_report_posthoc_cost():
                 _posthoc.report_cost(self.client, self.name, interval)
@@ -199,9 +206,10 @@ class Engine:
         return self._prepare_or_omit(modules.as_module(target))
 
     def checksum(self, weights_at: Callable[[Any], list[torch.Tensor]]) -> dict[str, str]:
-        """Returns push metadata with a checksum of the model's weights, for updates that push an avg_fn's results.
+        """Returns a checksum of the model's weights, to be passed to update() as `metadata`.
 
-        The daemon never sees the model's own weights then, but it must recognize them when a job resumes.
+        With a custom avg_fn, the average is computed in this process, and the daemon never receives the model's own
+        weights. It still needs their checksum to recognize them when a job resumes from a checkpoint.
         """
         return self.session.registered().checksum.metadata(weights_at(self.session.source.places))
 
@@ -217,7 +225,11 @@ class Engine:
         return is_done
 
     def omit_update(self, refusal: Error | None = None) -> None:
-        """Records that an update was skipped. It counts as refused if `refusal` is given, and otherwise as lost."""
+        """Records that an update was skipped.
+
+        `refusal` is the error with which the update was rejected, if any. The statistics count the update as "refused"
+        if there is one, and as "lost" otherwise.
+        """
         self.pusher.omit(refusal)
 
     def is_recorded(self) -> bool:
@@ -249,8 +261,9 @@ class Engine:
         self._missing_update.on_copy()
         self.shadow.sync()
         state = self.resumer.state(with_values)
-        # Issue any pending warning that the EMA was read before its first update. Hold it back if the script may have
-        # called state_dict() only to load a checkpoint into the result.
+        # Issue any pending warning that the EMA was read before its first update. Postpone it if the script has an
+        # optimizer or has imported torch.distributed.checkpoint. Such a script may be calling state_dict() only to get
+        # a dict to load a checkpoint into.
         if not self.session.has_optimizer and "torch.distributed.checkpoint" not in sys.modules:
             self.resumer.read_warning.emit()
         return self._gathered(state) if self._is_saved_whole else state
@@ -270,9 +283,9 @@ class Engine:
     def fit_template(self, values: MutableMapping[str, Any], prefix: str = "") -> None:
         """Removes the get_extra_state() entries from a sharded EMA's state dict, until the first update or load.
 
-        At that point the script probably passes the state dict to torch.distributed.checkpoint.load(), which fails if
-        the checkpoint lacks one of its keys. Existing checkpoints may lack these entries. The EMA does not need them,
-        because it uses the model's extra state.
+        A training script that asks for the state dict this early probably passes it to
+        torch.distributed.checkpoint.load(). That fails if the checkpoint lacks any key of the dict, and existing
+        checkpoints may lack these entries. The EMA does not need them, because it uses the model's extra state.
         """
         is_training = self.is_pending and self.session.has_optimizer
         if is_training and self.topology.plan is not None:
@@ -289,14 +302,17 @@ class Engine:
     ) -> None:
         """Changes the schedule, and loads a state or sets the update count. Validates everything first.
 
-        `is_loaded` means that the state's main profile has already been loaded into a copy of the model, so its keys
-        are the model's tensor names.
+        Set `is_loaded` if `state.values` was taken from a copy of the model after load_state_dict() on that copy. Its
+        keys are then already the model's tensor names, rather than the keys of a checkpoint.
         """
         incoming = None if state is None else loading.incoming_of(self.session, state, is_loaded, self._is_callback)
         self.pusher.fence()
 
         def load_written_values() -> bool:
-            """If the script has written to the averaged module, loads those values at `updates` and returns True."""
+            """Loads any values that the script has written to the averaged copy of the model into the EMA.
+
+            The EMA's update count becomes `updates`. Returns whether anything was loaded.
+            """
             return not self.is_pending and self.shadow.take_written(
                 lambda values: self.resumer.load(Incoming(values, updates))
             )
@@ -316,7 +332,8 @@ class Engine:
         self.session.reconfigure(schedule, register)
         if incoming is not None:
             self._missing_update.on_load()
-            # If the model was deleted, its weights were kept as possible initial values. They can be freed now.
+            # If the script has deleted its model, the weights were kept in case a new EMA had to start from them. A
+            # state has been loaded instead, so they can be freed now.
             self.session.source.on_free()
 
     @entry
@@ -371,14 +388,16 @@ class Engine:
             self._swapped_profile = profile
             modes.remember()
             with modes.training():
-                # Save the tensors that eval() may overwrite although they have no EMA, such as LoRA base weights.
+                # Also back up the tensors that the script may change by calling eval() in the with block, even if they
+                # have no EMA. For example, a LoRA layer would merge the averaged adapter into its base weight.
                 if merging := modes.tensors():
                     swap.save(merging)
                 self.session.source.swap_in(target, functools.partial(self._read, profile), swap)
             on_change(True)
             yield given
             end()
-        except BaseException:  # Unlike a finally block, this also runs if Ctrl-C interrupts end().
+        except BaseException:
+            # If Ctrl-C has interrupted the end() above, this calls it again. A finally block would call it only once.
             finish(end)
             torch.set_grad_enabled(has_grad)
             raise
@@ -395,7 +414,7 @@ class Engine:
         target = modules.as_module(target)
         self._missing_update.check()
         self._settle_for_read()
-        fence_all()  # Another EMA of the same target may still be copying its weights in the background.
+        fence_all()  # Wait for any EMA that is still copying the target's weights in the background.
         modes = self.modes_of(target)
 
         def copy() -> None:
@@ -419,14 +438,17 @@ class Engine:
     @entry
     def new_scores(self) -> list[Row]:
         session = self.session
-        # The scores under this name may belong to another run.
+        # Until the daemon's run under this name is known to be this job's, its scores may be those of another job.
         if not session.record.is_own or self.pusher.trouble.is_stalled:
             return []
         return self.score_feed.poll(session.client, session.name, session.options.profile)
 
     @entry
     def set_attributes(self, attributes: Mapping[str, Any]) -> None:
-        """Adds JSON attributes for the EMA's readers. They are sent once it is decided which run this job continues."""
+        """Adds JSON attributes that the daemon stores with the EMA, for the programs that read it.
+
+        Sending them is postponed while it is undecided whether this job resumes the stored run or starts a new one.
+        """
         # Wait for the background copy of the weights here. A wait inside the C library would delay Ctrl-C.
         self.pusher.fence()
         session, before = self.session, self.session.attributes
@@ -515,8 +537,8 @@ class Engine:
         if session.options.resume == "adapt" and rows():
             source.check_adaptable({row["name"]: tuple(row["shape"]) for row in rows()})
         if topology.plan is not None and source.attributes():
-            # Call rows() for its side effect: show() caches the stored run's attributes. Otherwise, registering would
-            # replace them with just the shard layout.
+            # A sharded EMA registers with attributes that describe its shards, and these would replace all attributes
+            # of the stored run. rows() calls session.show(), which remembers the stored ones so that they are kept.
             rows()
 
     @uncompiled
@@ -537,7 +559,8 @@ class Engine:
             if session.source.is_freed:
                 call_at_next_collection(session.source.on_free)
             return
-        # If the model cannot be replaced by a weightless copy, the error is ignored and its layers stay in memory.
+        # forget_weights() frees the weights by replacing the model's layers with copies that hold only placeholders.
+        # If that fails, ignore the error. The original layers then stay in memory.
         with self.lock, torch.inference_mode(False), contextlib.suppress(Exception):
             self.pusher.fence()
             has_new_tensors = session.options.resume == "adapt" and not session.has_updated.is_set()
@@ -611,7 +634,8 @@ class Engine:
         """Returns whether the daemon responds. In Phase.OPEN, all ranks of a sharded EMA get the same answer."""
         if self.topology.plan is not None and self.session.record.phase is Phase.OPEN:
             return self.pusher.attempt(lambda: self.topology.together(self.reader.flush, "reach its daemon"))
-        # A DDP replica must skip the same updates as rank 0, so that their counts stay equal.
+        # Under DDP only rank 0 sends weights, so the other ranks ping the daemon instead. If it is down, they must skip
+        # the update as rank 0 does, so that all ranks keep the same update count.
         return self.pusher.attempt(self.client.ping if self.topology.follows else self.pusher.check_stall)
 
     @in_turn
@@ -625,10 +649,10 @@ class Engine:
 
     @entry
     def _settle_for_read(self) -> None:
-        """Applies pending writes and chooses which values to read, before a swap begins.
+        """Applies the script's writes to the averaged copy of the model, and decides which EMA values a read returns.
 
-        This may unregister the job from the daemon, which frees its staging buffers. A swap saves the model's weights
-        in those buffers, so this must not happen during one.
+        Call this before swapping the EMA into the model, never during the swap. It may unregister the job from the
+        daemon, which frees the staging buffers in which a swap backs up the model's weights.
         """
         self.shadow.sync()
         self.resumer.prepare_read("use" if self.session.has_optimizer else "peek")

@@ -1,7 +1,8 @@
 """Registers an EMA together with an estimate of the memory that the first training step will allocate.
 
-That step allocates the gradients and the optimizer state. In a container with a memory limit, the daemon refuses an EMA
-that leaves no room for them. Otherwise the kernel would kill the training process at that step.
+That step allocates the gradients and the optimizer state. If they would not fit next to the EMA within a container's
+memory limit, the daemon refuses the registration. Without this check, the kernel would kill the training process when
+it runs out of memory in that step.
 """
 
 from __future__ import annotations
@@ -52,7 +53,8 @@ def _sizes_of(start: Mapping[str, Any], options: Mapping[str, Any]) -> dict[str,
 def in_sizes(count: int, sizes: Mapping[str, int]) -> dict[str, int]:
     """Expresses `count` bytes as multiples of the tensors' sizes, for the `trained` argument of Client.trainer.
 
-    At least one multiple is nonzero, because the daemon would otherwise use its own estimate.
+    For example, 250 bytes with the sizes {"a": 100, "b": 10} give {"a": 2, "b": 5}. If all multiples would be 0, the
+    smallest tensor gets 1, because the daemon takes all zeros to mean that it should make its own estimate.
     """
     found: dict[str, int] = {}
     for name in sorted(filter(sizes.get, sizes), key=sizes.__getitem__, reverse=True):

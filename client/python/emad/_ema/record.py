@@ -28,13 +28,16 @@ class Phase(Enum):
 
 
 NEXT_PHASES = {
-    # FRESH changes to PENDING if another run has been restored under the name.
+    # FRESH changes to PENDING if the job registers again and finds a run to resume, such as one restored from the
+    # archive in the meantime.
     Phase.FRESH: (Phase.PENDING, Phase.LOADED, Phase.OPEN, Phase.DISPLACED),
     # PENDING changes to FRESH only in the constructor.
     Phase.PENDING: (Phase.FRESH, Phase.LOADED, Phase.OPEN, Phase.DISPLACED),
     Phase.LOADED: (Phase.OPEN, Phase.DISPLACED),
     Phase.OPEN: (Phase.LOADED, Phase.DISPLACED),
-    Phase.DISPLACED: tuple(Phase),  # If the later EMA's constructor fails, the previous phase is restored.
+    # Any phase can follow DISPLACED. If the constructor of the EMA that took the name fails, the displaced EMA returns
+    # to the phase that it had before.
+    Phase.DISPLACED: tuple(Phase),
 }
 """The phases that may follow each phase. Session.commit() asserts it."""
 
@@ -71,7 +74,10 @@ class Record(NamedTuple):
     refusal: Error | None = None
     """The daemon's error that explains `mismatch`, that is, how the stored run differs from what the script defines."""
     ids: tuple[tuple[str, ...], tuple[str, ...]] = ((), ())
-    """The run's (current ids, original ids), one per node. A rollback changes only the current ids."""
+    """The run's (current ids, original ids), each with one id per node.
+
+    A rollback gives a run a new current id. Its original id is the one that it was created with, and never changes.
+    """
 
     @property
     def is_undecided(self) -> bool:

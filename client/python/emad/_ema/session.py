@@ -136,8 +136,9 @@ class Session:
     def reconfigure(self, schedule: Schedule | None, register: Callable[[], None]) -> None:
         """Changes the main profile's schedule, if one is given, and calls `register`.
 
-        A change sets `record.mismatch`. That makes `register` send the schedule to the daemon, unless the resume
-        decision is still pending. If the schedule is invalid or cannot be sent, the record keeps the previous one.
+        If the schedule differs from the current one, `record.mismatch` is set first. This tells the `register` callback
+        to send the new schedule to the daemon, which it postpones while it is undecided whether the job resumes the
+        stored run. If the new schedule is invalid or cannot be sent, the previous one stays in effect.
         """
         before = self.record
         if schedule is None or (schedule.specification, schedule.marked) == (
@@ -166,12 +167,15 @@ class Session:
     def profiles(
         self, updates: int = 0, specification: str | None = None, rules: Sequence[str] | None = None
     ) -> dict[str, str]:
-        """Returns the specification of each profile that the script defines, including its per-tensor rules.
+        """Returns the specification of each profile that the script defines, by profile name.
+
+        A profile is one average of the model. Its specification is a schedule followed by per-tensor rules, such as
+        "constant:decay=0.999;drop=head.*".
 
         Args:
             updates: The initial update count of a run that starts without saved values.
             specification: Replaces the main profile's schedule.
-            rules: The source's rules, if the caller already has them.
+            rules: The per-tensor rules to use instead of calling `self.source.rules()`, which has to walk the model.
         """
         options, schedule, main = self.options, self.record.schedule, specification or self.record.specification
         if schedule.takes_updates and updates:
@@ -184,7 +188,7 @@ class Session:
         return {**profiles, **_posthoc.profiles(options.posthoc, profiles[options.profile])}
 
     def dropped(self, profile: str) -> set[str]:
-        """Returns the tensors that `profile` does not store, named as in the schedule's per-tensor rules."""
+        """Returns the canonical names of the tensors that `profile` does not store, as with the rule "drop=head.*"."""
         own = self.profiles(rules=()).get(profile)
         may_drop = own is not None and ("drop" in own or drops_buffers(own))
         if not may_drop:
@@ -194,9 +198,11 @@ class Session:
     def guards(self) -> Guards:
         """Returns the `guards` option for Client.trainer.
 
-        By default, one non-finite value makes the daemon refuse the whole step. In two cases it must skip only that
-        tensor: with several nodes, whose daemons must all average the same steps, and with an infinite mask buffer, for
-        which an older daemon would refuse every step.
+        By default, the daemon refuses a whole step if any tensor contains inf or NaN. Unless the user has set `guards`,
+        it is told to skip only the affected tensor in two cases:
+
+        - The EMA is sharded over several nodes, whose daemons must all average the same steps.
+        - A buffer such as an attention mask contains inf, and the daemon is so old that it would refuse every step.
         """
         is_default = self.options.guards is None and (self.topology.has_other_nodes or self.source.has_refused_masks)
         return "nonfinite=skip-tensor" if is_default else self.options.guards
@@ -216,7 +222,10 @@ class Session:
         return shown
 
     def is_removed(self) -> bool:
-        """Whether the daemon reports that no run has this name. Reading the EMA would then recreate the run."""
+        """Whether the daemon reports that no run has this name, for example because the user has removed it.
+
+        Callers check this before an optional read of the EMA, because the read would create the removed run again.
+        """
         with contextlib.suppress(Error):
             return self.show() is None
         return False
@@ -270,8 +279,10 @@ class Session:
     ) -> None:  # fmt: skip
         """Registers with the daemon, replacing any earlier registration. All ranks must call it.
 
-        `start` holds the initial weights, which are used if the run has no version yet. `lineage` is the branch history
-        of a saved EMA that the caller will load next, or "" if that history is unknown.
+        `start` holds the initial weights, which are used if the daemon has no values for the run yet.
+
+        Pass `lineage` if a saved EMA will be loaded next. It is the history that was saved with that EMA, or "" if
+        unknown, and tells the daemon which steps the EMA shares with the stored run. See "Branches" in PROTOCOL.md.
         """
         first_step = self._first_step()
         with self.locking_name():
@@ -313,7 +324,7 @@ class Session:
         weights = self.source.named(step)
 
         def renamed(values: Tensors) -> Tensors:
-            """Removes the prefix of Fabric's wrapper, which the archived run's tensor names may have."""
+            """Removes the prefix that Lightning Fabric's wrapper adds to tensor names. The old run may have used it."""
             return {name if name in weights else without_fabric(name): value for name, value in values.items()}
 
         start, seeds = renamed(start), {name: one._replace(values=renamed(one.values)) for name, one in seeds.items()}
@@ -354,7 +365,10 @@ class Session:
         self.registered().set_attributes({**self.attributes, **self.source.attributes()})
 
     def keep_run_open(self) -> None:
-        """Marks the run as unfinished until the job registers again or closes, so that evaluators keep waiting."""
+        """Marks the run as unfinished until the job registers again or closes.
+
+        Evaluation jobs that follow the run then keep waiting for new versions while this job is unregistered.
+        """
         if self._end_keeping_open is None:
             self._end_keeping_open = name_calls.keep_run_open(self.client, self.name, self)
 
@@ -472,8 +486,8 @@ class Session:
         self.topology.registered(self.registered(), self.client.timeout)
 
     def _go_back(self, step: int, first_step: Any) -> None:
-        # Roll back with the shard layout attribute that the newest version has. It must match that of the other nodes'
-        # versions until the next step.
+        # The MARK attribute identifies the shards on different nodes as one EMA. Nodes that do not roll back keep their
+        # stored MARK until the next step, so this node must roll back with its stored MARK too, not with this job's.
         with self.client.view(self.name, tensors=[], part=True) as newest:
             attributes = {**self.attributes, **self.source.attributes(), MARK: newest.attributes.get(MARK)}
         self.registered().set_attributes(attributes)

@@ -124,7 +124,11 @@ class ShadowAccess:
 
     @uncompiled
     def _exported(self) -> torch.nn.Module:
-        """Returns the shadow model during torch.export, which may have replaced its tensors with fake ones."""
+        """Returns the up-to-date shadow model while torch.export is tracing.
+
+        An up-to-date module is returned untouched, because torch.export may have replaced its tensors with fake ones.
+        Otherwise the refresh runs outside of the fake tensor mode.
+        """
         module = self.shadow.mirror.module
         if module is not None and self.shadow.is_current:
             return module
@@ -134,8 +138,10 @@ class ShadowAccess:
     def _asked(self, read: Callable[[], torch.nn.Module], is_kept: bool = False) -> torch.nn.Module:
         """Calls `read` to refresh the shadow model.
 
-        A failure normally raises. It only warns and returns the stale module in two cases: training reads the module at
-        every step, as a teacher, or the user already has a reference to it (`is_kept`).
+        If the refresh fails, the error is normally raised. In two cases, this warns and returns the stale module:
+
+        - Training reads the module at every step, as it does with an EMA teacher in self-distillation.
+        - `is_kept` is set, which means that the script is using a reference to the module that it obtained earlier.
         """
         record, module = self._session.record, self.shadow.mirror.module
         is_teacher = self._last_read in ((record.generation, record.count.updates - back) for back in (0, 1))
@@ -163,8 +169,8 @@ class ShadowAccess:
     def _fill(self, follows: bool) -> None:
         """Refreshes the shadow model if it is stale.
 
-        With `follows`, it also checks whether the model's unaveraged tensors have changed. That is too slow to do on
-        every tensor access.
+        The shadow model takes the tensors that have no EMA from the trained model. If `follows` is set, a change to
+        those tensors also counts as stale. This check is optional because it is too slow for every tensor access.
         """
         mirror, updates = self.shadow.mirror, self._session.record.count.updates
         if mirror.is_at_work or self.turns.is_busy:

@@ -19,8 +19,9 @@ from .._tensors import describe
 from .._warn import ModelWarning, warn
 from .torch_files import map_safetensors
 
-# The metadata key of the conversion. Its value is {"rules": see saved_as.h, "shapes": the in-memory shapes of the
-# tensors that were split or joined}.
+# The metadata key under which convert() records what it did, so that it can be undone. The value is a JSON object:
+# - "rules" says how each saved tensor is built from in-memory ones. client/emactl/files/saved_as.h has the format.
+# - "shapes" has the in-memory shapes of the tensors that were split or joined.
 _CONVERTED = "emad.converted"
 _MODEL_FILES = "model*.safetensors"
 # This file, next to the EMA file, holds tensors that save_pretrained() omits, such as fixed position embeddings.
@@ -28,10 +29,10 @@ _UNSAVED = "emad_unsaved.pt"
 
 
 def convert(path: Path, model: torch.nn.Module, checkpoint: Path | None = None) -> None:
-    """Atomically rewrites an EMA file in the model's saved form, if that differs from its in-memory form.
+    """Atomically rewrites an EMA file with the tensor names and shapes that save_pretrained() writes, if they differ.
 
-    `checkpoint` is a directory with the raw weights. It shows which tensors the model omits, and under which names it
-    saves tied ones.
+    `checkpoint` is a directory in which the model's own, unaveraged weights were saved. Its files serve as the
+    reference for which tensors to omit, and for the names under which to save tied tensors.
     """
     tensors, metadata = map_safetensors(path)
     stored = _shapes_in(path)
@@ -92,7 +93,8 @@ def as_in_memory(path: Path, saved: dict[str, torch.Tensor], metadata: Mapping[s
 def layout_difference(ema: Path, checkpoint: Path, averaged: Collection[str]) -> str:
     """Returns why the directory `ema` cannot be loaded in the same way as `checkpoint`, or "" if it can.
 
-    `averaged` has the model's tensor names. They show which other safetensors files in `checkpoint` hold weights.
+    `averaged` has the model's tensor names. Apart from model*.safetensors, `ema` needs a counterpart of a safetensors
+    file in `checkpoint` only if that file holds one of these tensors.
     """
     if (checkpoint / "config.json").exists() and not (ema / "config.json").exists():
         return "it has no config.json"

@@ -38,7 +38,10 @@ class Average(NamedTuple):
 
 
 class Node(NamedTuple):
-    """The EMA shard that a node stores and the one that it needs now. The node's first rank sends this to all ranks."""
+    """Describes which slices of the EMA a node's daemon has stored, and which slices it needs for the current job.
+
+    The first rank of each node sends this description to all ranks.
+    """
 
     average: Average | None
     held: dict[str, Shape]
@@ -110,7 +113,8 @@ def sources_of(plan: Plan, nodes: Mapping[int, Node], model: str) -> dict[int, A
     whole = newest_whole(nodes)
     group = whole or max(_groups(nodes), key=_standing, default={})
     gap = _gap_of(group)
-    if not whole:  # daemons at older steps did not take part in the latest launch
+    if not whole:
+        # Keep only the daemons at the newest step. The others were not part of the job that last trained this EMA.
         latest = max((average.step for average in group.values()), default=0)
         group = {number: average for number, average in group.items() if average.step == latest}
     if not group:
@@ -121,7 +125,9 @@ def sources_of(plan: Plan, nodes: Mapping[int, Node], model: str) -> dict[int, A
     marks = [average.mark for average in group.values()]
     count = max(mark.get("nodes", 1) for mark in marks)
     missing = sorted(set(range(count)) - {mark.get("node", 0) for mark in marks})
-    if missing and gap is None:  # the missing node may have been the only one to hold some tensors
+    if missing and gap is None:
+        # _gap_of() sees only tensors of which some slice is stored. Also look for tensors that are absent altogether,
+        # because a missing node may have been the only one to hold them.
         gap = min(_held_tensors(nodes) - _tensors_of(group.values()), default=None)
     if gap is None:
         return group

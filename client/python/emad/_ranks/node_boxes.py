@@ -25,7 +25,10 @@ MARK = "emad.nodes"
 """The key of the attribute that identifies shards on different nodes as one EMA. See emad.nodes in PROTOCOL.md."""
 
 STEPS = "emad.steps"
-"""The name of an extra tensor that holds a hash of the step. Its EMA differs if nodes averaged different steps."""
+"""The name of an extra tensor that each node sends along with its weights. It holds a hash of the step number.
+
+The daemons average it like any other tensor. If its EMA differs between two nodes, they have averaged different steps.
+"""
 
 STEPS_SHAPE = (16,)
 

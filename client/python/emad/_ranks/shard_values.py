@@ -143,8 +143,9 @@ def averages(
 ) -> tuple[dict[str, Any], Scattered]:
     """Returns copies of the EMA's tensors under the module's state_dict keys, sharded like the module's tensors.
 
-    `scattered` names tensors that are not DTensors and are split across nodes. Their value is None, and this rank's
-    slices of them are in the second result. The caller exchanges those slices and passes them to rows_of().
+    `scattered` names the tensors that this rank cannot build alone, because they are split across nodes and are not
+    DTensors. The first returned dict maps them to None, and the second has this rank's slices of them. The caller must
+    exchange those slices between the ranks and pass them to rows_of().
     """
     found: dict[str, Any] = {}
     own: Scattered = {}

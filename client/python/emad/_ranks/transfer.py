@@ -87,7 +87,10 @@ def exchange(sent: Mapping[int, Parts], group: Any) -> list[tuple[NodeBox, torch
 
 
 def bytes_of(values: torch.Tensor) -> torch.Tensor:
-    """Returns a flat uint8 view of a contiguous tensor, even of a 1-element one with a stride other than 1."""
+    """Returns a flat uint8 view of a contiguous tensor.
+
+    as_strided() is needed because a one-element tensor is contiguous with any stride, but view() requires stride 1.
+    """
     return values.as_strided((values.numel(),), (1,)).view(torch.uint8)
 
 

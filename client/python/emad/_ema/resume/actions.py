@@ -27,7 +27,7 @@ class Actions:
     def __init__(self, session: Session, pusher: Pusher, reader: Reader) -> None:
         self._session, self._pusher, self._reader = session, pusher, reader
         self.is_created = False
-        """Whether this job has created the current run, and the run has had no update yet."""
+        """True if this job created the daemon's current run instead of finding it, and has not updated it yet."""
         self.is_shard_lost = False
 
     def join(self, resume: str) -> None:
@@ -67,7 +67,10 @@ class Actions:
             session.commit(phase=Phase.FRESH, ids=self._ids(is_new=True))
 
     def reclaim(self) -> bool:
-        """Registers again after another EMA has tried to take the name. Returns whether the run is still the same."""
+        """Registers again after another EMA in this process took over the run's name and then failed to construct.
+
+        Returns whether the name still refers to the same run as before.
+        """
         session, run = self._session, self._session.registered().run
         session.join("auto", 0)
         is_same = session.record.mismatch == "none" and session.registered().run == run
@@ -84,7 +87,10 @@ class Actions:
             self._rejoin()
 
     def prepare(self, facts: Facts, decision: Decision) -> bool:
-        """Applies an action that only prepares the run, and returns whether it succeeded. The caller decides again."""
+        """Carries out a preliminary action, such as restoring an archived run, and returns whether it succeeded.
+
+        This changes the stored run, so the caller must then decide again how to resume.
+        """
         session = self._session
         if decision.action is Action.BRING_BACK:
             return self._bring_back(facts.archived[decision.run].id)
@@ -95,15 +101,16 @@ class Actions:
         elif facts.loaded is not None:
             self._roll_back(decision.step, "aside")
         else:
-            # Switch to the script's profiles before rolling back. That discards some stored versions, so the caller
-            # must choose the step to roll back to again.
+            # A rollback is due, but the stored run must first switch to the script's profiles. The switch discards some
+            # stored versions, so do not roll back yet: the caller has to choose among the versions that remain.
             self._take_schedules(is_new=False)
         return True
 
     def conclude(self, facts: Facts, decision: Decision, state: Incoming | None, start: Tensors) -> list[str]:
-        """Applies the final decision and opens the run. `start` has the initial values in case a new run starts.
+        """Carries out the final decision on how to resume, after which the run accepts updates (Phase.OPEN).
 
-        Returns the profiles that are missing both from the loaded state and from the stored run at the state's step.
+        `start` has the initial values in case a new run starts. Returns the names of the profiles that could not be
+        restored exactly, because neither the loaded `state` nor the stored run has their values at the state's step.
         """
         session, action, inexact = self._session, decision.action, []
         count, is_new = Count(decision.updates), action is Action.START_NEW or facts.current.is_created
@@ -137,7 +144,10 @@ class Actions:
         session.commit_values()
 
     def uncounted(self) -> int:
-        """Returns how many updates of the resumed run its schedule ignores, as after a reset. Not a collective."""
+        """Returns the number of the resumed run's updates that its decay schedule has not counted.
+
+        For example, this is 100 if the script reset the schedule after 100 updates. This is not a collective.
+        """
         trainer = self._session.trainer
         return trainer.last_step - trainer.updates if trainer is not None and trainer.resumed else 0
 
@@ -156,7 +166,10 @@ class Actions:
         return None
 
     def _count_from(self, facts: Facts, is_registered_with_it: bool) -> None:
-        """Starts a new run's schedules at the script's update count, so that they do not repeat their warm-up."""
+        """Makes a new run's decay schedules start at the script's update count instead of 0.
+
+        Otherwise, an EMA that starts in the middle of training would go through the decay warm-up again.
+        """
         session, count = self._session, facts.updates if facts.assigned is None else facts.assigned
         has_key = is_registered_with_it and session.record.schedule.takes_updates
         counted = {session.options.profile} if has_key else set()
@@ -190,7 +203,9 @@ class Actions:
             return Count(decision.updates or self._session.registered().last_step)
         if decision.action is Action.ROLL_BACK and decision.step != facts.current.step:
             self._roll_back(decision.step, "aside")
-        elif decision.reason is Reason.UNKNOWN_WEIGHTS:  # Resuming is only a guess, so first archive a copy of the run.
+        elif decision.reason is Reason.UNKNOWN_WEIGHTS:
+            # The model's weights match no step of the stored run, so resuming it may be a mistake. Archive a copy
+            # first, which is what a rollback to the current step with "archive" does.
             try:
                 self._roll_back(facts.current.step, "archive")
             except ArgumentError:  # Older daemons cannot archive a copy.
@@ -216,7 +231,8 @@ class Actions:
         lineage = None if header is None else header.lineage
         if is_same_run and session.record.mismatch == "profiles":
             if step < facts.current.step:
-                # Roll back first, so that the abandoned steps are archived with the stored run's profiles.
+                # The loaded state is older than the stored run, whose later steps will be archived. Roll back before
+                # switching to the script's profiles, so that the archive keeps the profiles that produced those steps.
                 with contextlib.suppress(ArgumentError):
                     stored = session.profiles_at_daemon()
                     session.register(session.source.named(), step, "must", "restore", stored, lineage)
@@ -224,7 +240,8 @@ class Actions:
         if is_same_run:
             seeds_all_profiles = facts.replaces or not missing
             if lineage is None and seeds_all_profiles:
-                lineage = ""  # Even "" makes the daemon wait until all profiles are loaded before it writes to disk.
+                # Given any lineage, even an empty one, the daemon writes nothing to disk until all profiles are loaded.
+                lineage = ""
             try:
                 session.register(session.source.named(), step, "must", "restore", None, lineage)
             except ArgumentError:  # The earliest daemons do not support rewind="restore".
@@ -280,6 +297,7 @@ def _seed_of(values: Tensors, counter: Sequence[float] | None, step: int, calls:
 def _first_seed(profile: str, values: Tensors, step: int) -> Seed:
     """Returns the initial state of a profile that starts at `step`.
 
-    A post-hoc profile gets an update count of 1, so that reconstruction can detect its late start and warn.
+    Its update count is normally `step`. A profile for post-hoc EMA gets a count of 1 instead, so that the post-hoc
+    reconstruction can tell that the profile has missed the earlier steps, and warn the user.
     """
     return Seed(values, 1, step) if step and profile.startswith("posthoc-") else Seed(values, step)

@@ -66,9 +66,9 @@ _unregistered: weakref.WeakKeyDictionary[EMAModel, MissingUpdate] = weakref.Weak
 
 @takes_options
 class EMAModel(LateAdapter):
-    """Replaces diffusers' ``EMAModel``. Each class can load the other's states and directories.
+    """Replaces diffusers' ``EMAModel``. Each class can load the other's state dicts and saved directories.
 
-    In float32 the values are bit-exact on a CPU.
+    In float32 on a CPU, the EMA's values equal the original's bit for bit.
 
     ::
 
@@ -80,13 +80,13 @@ class EMAModel(LateAdapter):
     Args:
         parameters: The parameters, or those of a copy of the model. Frozen ones are copied, not averaged.
         decay, min_decay, update_after_step, use_ema_warmup, inv_gamma, power: The schedule, as in the original. They
-            may be assigned.
-        foreach: Whether to round as the original does with this flag. It does not affect the speed.
+            are also attributes that can be set later.
+        foreach: Reproduces the rounding of the original's ``foreach=True``. It does not affect the speed.
         model_cls, model_config: For ``save_pretrained``. They also give the tensors their names at the daemon.
-        module: The model, to name the tensors where ``model_cls`` is not given. Otherwise they are param.0, param.1,
-            ...
+        module: The model, from which the tensors get their names if ``model_cls`` is not given. With neither argument,
+            they are named param.0, param.1, and so on.
         **options: The keyword options below, and the original's deprecated ``max_value``, ``min_value`` and ``device``.
-            With ``optimizer`` or ``resume``, a run can be resumed by its name alone.
+            With ``optimizer`` or ``resume``, a run that the daemon stores can be resumed without loading a checkpoint.
 
     Raises:
         emad.Error: As for ``ModelEMA``, here or in the first ``step()``.
@@ -169,7 +169,7 @@ class EMAModel(LateAdapter):
         return ema
 
     def save_pretrained(self, path: str | os.PathLike[str]) -> None:
-        """Writes the EMA as a model directory whose configuration has the schedule and the count.
+        """Saves the EMA as a diffusers model directory, with the decay settings and the step count in its config.
 
         Args:
             path: The directory.
@@ -247,7 +247,8 @@ class EMAModel(LateAdapter):
         """
         given = _list_of(parameters)
         self._warn_of_overrides()
-        # Keep the module that wraps the previous parameters alive until the engine has switched to the new ones.
+        # The engine refers only weakly to the module that wraps the previous parameters. `before` keeps that module
+        # alive until the engine has switched to the new parameters.
         before = self._trained
         has_changed = self._local is not None or before is None or not before.fits(given, _specification(self))
         if has_changed:
@@ -306,8 +307,8 @@ class EMAModel(LateAdapter):
         """Returns a state dict in diffusers' format that allows an exact resume.
 
         Returns:
-            Seven scalars, and "shadow_params" as a list of tensors on the CPU. "emad" has the further profiles, if
-            there are any.
+            A dict with the six decay settings, "optimization_step", and "shadow_params" as a list of CPU tensors. If
+            the EMA has additional profiles, they are under the key "emad".
 
         Raises:
             emad.Error: The EMA cannot be read.
@@ -470,7 +471,8 @@ class _Local:
 
     def state(self, names: Sequence[str]) -> states.State:
         state = states.with_extras(dict(zip(names, self.values)), self.updates, None, unwrapped_extras(self.extras))
-        # The state may have been saved with other tensor names, so match its tensors by position.
+        # The additional profiles are dicts that may have been saved under other tensor names, such as param.0. In that
+        # case, match their tensors to `names` by position.
         others = {
             key: values if values.keys() <= set(names) else dict(zip(names, values.values()))
             for key, values in state.others.items()

@@ -52,7 +52,9 @@ _FIXED = (
 
 @takes_options
 class EMA(LateAdapter, torch.nn.Module):
-    """Replaces ``ema_pytorch.EMA``. In float32 the values are bit-exact on a CPU, and states load in both directions.
+    """Replaces ``ema_pytorch.EMA``. Each class can load the other's state dicts.
+
+    In float32 on a CPU, the EMA's values equal the original's bit for bit.
 
     ::
 
@@ -61,9 +63,9 @@ class EMA(LateAdapter, torch.nn.Module):
         ema.update()
         images = ema.ema_model.sample()
 
-    ``ema_model`` takes memory only from its first use, and is then up to date whenever it is read. It is in
-    ``state_dict()``, but not in ``parameters()``. You may assign ``is_frozen``. Assigning an argument of the schedule
-    raises AttributeError.
+    ``ema_model`` is allocated when it is first used, and is then up to date whenever it is read. Its weights are in
+    ``state_dict()``, but not in ``parameters()``. You may set ``is_frozen`` at any time. Setting an attribute of the
+    schedule, such as ``beta``, raises AttributeError.
 
     Args:
         model: The module that is trained. Pytrees are not supported.
@@ -131,7 +133,8 @@ class EMA(LateAdapter, torch.nn.Module):
         self.online_model: Any = model if include_online_model else [model]
         self.register_buffer("initted", torch.tensor(False))
         self.register_buffer("step", torch.tensor(0))
-        # Copy the weights only every `update_every` steps, unless one of the options below may need the other steps.
+        # Send the weights to the daemon only every `update_every` steps. With `profiles`, `schedule` or `posthoc`, skip
+        # this default, because those options may define averages that need the steps in between.
         every = {} if any(map(options.get, ("profiles", "schedule", "posthoc"))) else {"every": int(update_every)}
         self._options = options_of(self, {**every, **options})
         # Copies of the tensors named by `ignore_names`, `ignore_startswith_names` and `param_or_buffer_names_no_ema`.
@@ -392,7 +395,10 @@ class EMA(LateAdapter, torch.nn.Module):
         return schedule_of(own or original, copying(copied, names))
 
     def _assignable(self) -> tuple[Any, ...]:
-        """Returns the settings that a script can still change: `is_frozen`, and the sizes of the name sets."""
+        """Returns the values that update() watches to detect that the script has changed a setting.
+
+        These are `is_frozen` and the sizes of the three sets of tensor names, such as `ignore_names`.
+        """
         return bool(self.is_frozen), *map(
             len, (self.param_or_buffer_names_no_ema, self.ignore_names, self.ignore_startswith_names)
         )
@@ -426,9 +432,10 @@ class EMA(LateAdapter, torch.nn.Module):
         self._counter.show(buffers["step"], count)
 
     def _move_model(self, pairs: Sequence[tuple[str, torch.Tensor, torch.Tensor]], decay: float, number: int) -> None:
-        """Interpolates the model towards the EMA.
+        """Interpolates the model's weights towards the EMA, one tensor at a time.
 
-        After Ctrl-C it continues where it stopped, so no tensor moves twice.
+        Progress is recorded in `_move`. If Ctrl-C interrupts this method, calling it again with the same `number`
+        continues where it stopped, so that no tensor is interpolated twice.
         """
         while self._move[0] < number:
             _, index, values = self._move
@@ -451,9 +458,10 @@ class EMA(LateAdapter, torch.nn.Module):
         return self._is_ignored(name) or name in self.param_or_buffer_names_no_ema
 
     def _hold(self, ignored: bool) -> None:
-        """Refreshes `_held` from the model. Tensors named by `ignore_*` options are skipped unless `ignored` is set.
+        """Copies the model's unaveraged tensors into `_held`, which the daemon receives in place of those tensors.
 
-        The daemon receives these copies instead of the model's tensors, so their EMA is constant between calls.
+        Their values in the EMA therefore follow the model only when this method is called. The tensors that
+        `ignore_names` and `ignore_startswith_names` select are copied only if `ignored` is set.
         """
         for name, (path, is_ignored) in self._unaveraged.items():
             if ignored or not is_ignored:
@@ -518,7 +526,8 @@ class EMA(LateAdapter, torch.nn.Module):
         *rest: Any,
     ) -> None:
         start, online = f"{prefix}ema_model.", f"{prefix}online_model."
-        # Fabric's wrapper saves keys without its prefixes, but needs them when it is loaded as a submodule.
+        # Lightning Fabric's wrapper omits its prefixes, such as "_forward_module.", from the keys that it saves. When
+        # it is loaded as a submodule, as here, PyTorch expects those prefixes, so add them back.
         if is_fabric(self.model):
             weights = {key[len(online) :]: state.pop(key) for key in list(state) if key.startswith(online)}
             state.update((online + path + name, value) for path in self._paths() for name, value in weights.items())
@@ -540,7 +549,8 @@ class EMA(LateAdapter, torch.nn.Module):
                 [name for name in values if canonical_name(name) not in own],
             )
             optional = {*base_entries(unwrap(self.model), [*lacking, *surplus]), *self._dropped(lacking)}
-            # A sharded state may lack the layers' extra state. See Engine.fit_template().
+            # The state dict of a sharded EMA may lack the layers' get_extra_state() entries, because
+            # Engine.fit_template() removes them. Do not report them as missing.
             if self._engine.topology.plan is not None:
                 optional.update(filter(is_extra, lacking))
             lacking, surplus = ([name for name in names if name not in optional] for names in (lacking, surplus))

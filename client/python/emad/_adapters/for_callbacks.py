@@ -38,8 +38,9 @@ class CallbackEMA(ModelEMA):
 
     def __init__(self, model: torch.nn.Module, **options: Any) -> None:
         super().__init__(model, **options)
-        # ModelEMA leaves a frozen `teacher_model` child out of the state dict's keys, but this class includes it. Older
-        # checkpoints without those keys still load, because the callbacks load whichever keys are present.
+        # ModelEMA.state_dict() has no keys for a frozen submodule named `teacher_model`. Clear that exclusion, so that
+        # this class saves those keys too. Older checkpoints without them still load, because the callbacks load
+        # whichever keys are present.
         self._unlisted = ()
         self._options, self._registered = options, _Tensors(model, self._trainable_only)
 
@@ -62,7 +63,10 @@ class CallbackEMA(ModelEMA):
         self._engine.every.load(chosen)
 
     def modes_of(self, model: torch.nn.Module) -> Modes:
-        """Returns a helper that switches layers to training mode, which unmerges LoRA, while weights are written."""
+        """Returns a helper that keeps layers in training mode while emad overwrites the model's weights.
+
+        Some LoRA layers merge their adapter into the base weight in eval mode, and training mode undoes that merge.
+        """
         return self._engine.modes_of(model)
 
     def extras(self, is_saved: bool, with_values: bool = False) -> dict[str, Any]:
@@ -81,9 +85,10 @@ class CallbackEMA(ModelEMA):
         return extras if is_saved else {}
 
     def in_place_of(self, raw: Mapping[str, Any], model: torch.nn.Module, is_gathered: bool) -> dict[str, torch.Tensor]:
-        """Returns the EMA of a sharded model with the keys and dtypes of `raw`. All ranks must call it.
+        """Returns the EMA of a sharded model as a state dict that can be saved in place of `raw`.
 
-        `raw` is the state dict that the framework has made of the model's own weights.
+        `raw` is the state dict of the training weights, as Lightning or Transformers built it. The result uses the same
+        keys and dtypes. All ranks must call this method.
         """
         keys, found = {name: key for key, name in canonical_names(raw).items()}, {}
         held = held_of(Places(model)) if raw and has_own_way_in_fsdp(model) else {}
@@ -128,7 +133,8 @@ class CallbackEMA(ModelEMA):
             "another shape start from their current values; the others keep their EMA.",
             ModelWarning,
         )
-        # The new EMA replaces this one under the same name at the daemon. If construction fails, this one is intact.
+        # The new EMA takes over this one's name at the daemon. Close this one only afterwards, so that it remains
+        # usable if the constructor raises.
         successor = type(self)(
             model,
             **{**self._options, "name": self.name, "optimizer": optimizer, "resume": "adapt", "updates": self.updates},

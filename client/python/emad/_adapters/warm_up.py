@@ -88,8 +88,10 @@ class WarmUpCheck:
 
 
 def _fitting_tau(length: float, updates: int) -> int:
-    """Returns the tau with which the EMA reaches 90% of its averaging length by the end of the run.
+    """Returns a `tau` for which the warm-up is nearly over after `updates` updates.
 
-    That length is limited to half the run, because a longer EMA would still contain the untrained weights.
+    By then the EMA averages over about 90% of `length` updates, where `length` is 1 / (1 - decay). In a short run it
+    averages over fewer, and never more than half the run, because a longer average would still contain the untrained
+    weights.
     """
     return round(float(f"{updates / math.log(min(10 * length, updates / 2)):.2g}"))

@@ -1,15 +1,19 @@
-"""The engine under the classes of emad.torch (../_adapters/).
+"""The engine that implements the public EMA classes of emad.torch, which are in ../_adapters/.
 
-    engine      wires the parts below, each of which uses only those that follow it; setup.py chooses them
-    shadow      the EMA as a copy of the model, which users may keep, read and write; the adapters use shadow_access.py
+Its parts are listed from the top layer down. Each part uses only those below it.
+
+    engine      connects the other parts; setup.py chooses which implementations to use
+    shadow      a copy of the model with the EMA's weights, which users may keep, read and write; the public classes
+                access it through shadow_access.py
     resume/     decides whether a stored run is resumed when the job starts or loads a state
     reader      waits for updates, and reads, saves and scores the EMA
     pusher      counts updates and sends the weights to the daemon
-    session     owns the daemon connection and the run's state (record.py); closed.py locates an EMA after close()
+    session     owns the daemon connection and the run's state (record.py); closed.py finds the last version of
+                an EMA after close()
     topology    which processes hold the model: one, DDP replicas, or shards
-    source      which tensors are averaged, and where they are; unaveraged.py has the rule for all others
+    source      which tensors are averaged, and where they are; unaveraged.py handles the remaining tensors
 
-options.py defines the keyword options of all classes and callbacks, and state.py what a checkpoint holds.
+options.py defines the keyword options of all classes and callbacks, and state.py defines what a checkpoint holds.
 """
 
 import os

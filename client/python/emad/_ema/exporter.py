@@ -1,4 +1,8 @@
-"""Implements save() and score(). On one node, a single rank may call them, even before the resume decision is made."""
+"""Implements save() and score().
+
+If the job runs on one node, a single rank may call them without the others. It may do so even before the ranks have
+decided together whether to resume a stored run.
+"""
 
 from __future__ import annotations
 
@@ -35,10 +39,14 @@ class _Score(NamedTuple):
 
 
 class Exporter:
-    """Makes sure that saved files and scores belong to this job's EMA, and not to another stored run."""
+    """Saves the EMA to files, and stores its validation scores.
+
+    Before the first update, the daemon may still hold an earlier run under the same name. This class makes sure that
+    files and scores refer to this job's EMA, such as a state that it has just loaded, and not to that run.
+    """
 
     def __init__(self, session: Session, reader: Reader, resumer: Resumer, sync: Callable[[], None]) -> None:
-        """`sync` updates the daemon's EMA with whatever the script has written into the averaged module."""
+        """`sync` sends the daemon any changes that the script has made to the EMA's copy of the model (`ema.ema`)."""
         self._session, self._reader, self._resumer, self._sync = session, reader, resumer, sync
         self._early_scores: list[_Score] = []
 
@@ -82,7 +90,9 @@ class Exporter:
         resumer.read_warning.emit()
         updates = session.record.count.updates
         early = _Score(profile or session.options.profile, _scores.as_floats(scores), lower, updates, updates)
-        if resumer.held is not None:  # This rank may be the only caller, so it cannot apply the loaded state.
+        # The EMA is an in-memory copy, such as a loaded state. Sending the copy to the daemon is a collective, and this
+        # rank may be the only one that calls score(), so score the copy without sending it.
+        if resumer.held is not None:
             self._score_stored(early._replace(step=resumer.held.step), resumer.held)
             return resumer.held.step
         is_one_of_several = topology.follows or is_shard
@@ -95,7 +105,10 @@ class Exporter:
         return step
 
     def before_push(self) -> None:
-        """Sends the deferred scores, unless the job has since resumed at another update count."""
+        """Sends the scores that were queued because the daemon did not have the scored EMA yet.
+
+        A score is discarded if the update count has changed since score(), as when another checkpoint was loaded.
+        """
         while self._early_scores:
             score = self._early_scores.pop(0)
             if self._session.record.count.updates == score.updates:
@@ -106,7 +119,8 @@ class Exporter:
     def _score_stored(self, score: _Score, copy: held.Held) -> None:
         """Stores a score for a loaded state that has not been sent to the daemon yet.
 
-        The score is also queued for the next update, by which time the daemon has the state.
+        If the daemon's run already has the same values at that step, the score is stored now. In either case it is
+        queued and sent at the next update, by which time the daemon has the state.
         """
         self._early_scores.append(score)
         if runs.has_version(self._session, copy.state, score.step):
@@ -124,9 +138,9 @@ def _save_values(
     session: Session, values: Tensors, step: int, path: str | os.PathLike[str], profile: str, dtype: Any,
     tied_once: bool,
 ) -> Exported:  # fmt: skip
-    """Writes values from this process to a file in the daemon's export format.
+    """Writes `values`, which this process holds in memory, to a file like the one that the daemon would export.
 
-    With several nodes, all ranks must call it.
+    If the model is sharded across several nodes, all ranks must call this function.
     """
     source, topology, served = session.source, session.topology, served_name(served_number(dtype))
     plan = topology.plan if topology.has_other_nodes else None

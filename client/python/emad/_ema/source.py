@@ -30,11 +30,14 @@ Read = Callable[[Callable[[Tensors], None]], object]
 
 
 class WeightSource(abc.ABC):
-    """The tensors that this process pushes to the daemon.
+    """The tensors that this process sends to the daemon.
 
-    A `Place` says where a tensor is stored in its module. A tensor has three names. `Place.name` is the one under which
-    it is registered. The canonical name lacks the prefixes that wrappers add, and is used in the daemon's views.
-    `Place.state_name` is its key in the model's state_dict().
+    A `Place` says where a tensor is stored in its module. Each tensor has three names:
+
+    - `Place.name` is the name under which the tensor is registered with the daemon.
+    - The canonical name omits what wrappers add, such as DDP's "module.". It is the key in a view, which is a dict of
+      the EMA's tensors as read from the daemon.
+    - `Place.state_name` is the tensor's key in the model's state_dict().
     """
 
     module: torch.nn.Module | None = None
@@ -57,11 +60,14 @@ class WeightSource(abc.ABC):
         self.all: list[Place] = []
         """The locations of all of the model's tensors, including those that are not pushed."""
         self.lacks: Mapping[str, Any] = {}
-        """For a list of parameters, the run attribute ``emad.lacks``: the module's tensors that the list omits."""
+        """If the EMA was given a list of parameters, a summary of the module's tensors that are not in the list.
+
+        It is stored with the run as the attribute ``emad.lacks``, so that exports can warn of the missing tensors.
+        """
         self.placement: Placement = {}
         """For a Megatron model, where this rank's tensors are in the whole model, even if each rank has its own EMA."""
         self.on_free: Callable[[], None] = lambda: None
-        """Called when the script has freed the module, or a parameter of the list."""
+        """Called when the module is garbage-collected or, for an EMA of a list of parameters, when one of them is."""
         self._carrier = Carrier()
         self._tables: list[Any] = []
         self._keys: list[Any] = []
@@ -85,7 +91,10 @@ class WeightSource(abc.ABC):
         return self.tensors()
 
     def named(self, step: int | None = None) -> dict[str, Any]:
-        """Returns the weights in the format that Client.trainer takes. `step` is the step that they belong to."""
+        """Returns the weights by their registered names, as Client.trainer takes them.
+
+        `step` is the step at which they will be pushed, if any. Only the subclass for sharded models uses it.
+        """
         return {place.name: place.table[place.key] for place in self.places}
 
     def as_view(self) -> dict[str, Any]:
@@ -137,14 +146,18 @@ class WeightSource(abc.ABC):
         return {}
 
     def selection(self) -> Selection:
-        """The tensors that every schedule copies instead of averaging them."""
+        """Returns the rules that make the daemon copy certain tensors instead of averaging them, in every profile."""
         return Selection([])
 
     def rules(self) -> list[str]:
         return self.selection().rules
 
     def dropped_by(self, specification: str, marked: Collection[str]) -> set[str]:
-        """Returns the tensors that a profile does not store, named as in the schedule's per-tensor rules."""
+        """Returns the names of the tensors that the schedule `specification` leaves out of the EMA, as with `drop=`.
+
+        The names are those that the schedule's patterns are matched against. `marked` lists additional tensors that the
+        pattern `@marked` matches.
+        """
         marked = {*marked, *self.selection().marked}
         return {name for name, *kind in self._kinds() if drops(specification, name, name in marked, *kind)}
 
@@ -160,7 +173,7 @@ class WeightSource(abc.ABC):
         return [found for place in self.places if (found := place.found()) is not None]
 
     def replicated(self, target: Any) -> Replicated:
-        """Returns the parameters that are assumed to be replicated on other ranks of this EMA."""
+        """Returns the parameters that should be equal on several ranks, as under DDP, so that this can be checked."""
         return all_parameters(target, self.places)
 
     def adopt(self, names_at_daemon: Callable[[], Collection[str] | None]) -> None:
@@ -195,9 +208,10 @@ class WeightSource(abc.ABC):
         raise ManifestError(f"weights of '{self.name}' that were tied have become different ones: {self.advice()}")
 
     def completed(self, view: Tensors, dropped: Callable[[], Collection[str]]) -> Tensors:
-        """Returns `view` with the model's values for tensors that are new or reshaped.
+        """Returns `view`, using the model's current values for tensors that it lacks or has in another shape.
 
-        After resume="adapt", the daemon gets those only with the next update.
+        This is needed after resume="adapt", because the daemon receives new and reshaped tensors only with the next
+        update. Tensors that the schedule drops, which `dropped` returns, are not added.
         """
         own = {
             canonical_name(place.name): place.table[place.key].detach()
@@ -213,7 +227,7 @@ class WeightSource(abc.ABC):
         return {**view, **new}
 
     def report(self) -> str:
-        """Returns text to append to the daemon's report."""
+        """Returns the part of `ema.report` that lists the tensors that the daemon does not average, or ""."""
         return ""
 
     def advice(self) -> str:
@@ -232,11 +246,14 @@ class WeightSource(abc.ABC):
         return state
 
     def carry(self, places: Sequence[Place], target: torch.nn.Module) -> None:
-        """Copies the model's unaveraged tensors into `target`. `places` is the result of following()."""
+        """Copies the model's tensors at `places` into `target`. These are the tensors that the EMA does not average."""
         self._carrier.carry(self.module, places, target)
 
     def carry_into(self, mirror: Mirror, takes_passing: bool) -> None:
-        """Copies the layers' extra state into the shadow model, and non-persistent buffers if `takes_passing`."""
+        """Copies the layers' get_extra_state() from the model into `mirror`, the copy that holds the EMA's weights.
+
+        If `takes_passing` is set, the non-persistent buffers are copied too.
+        """
 
     def has_other_ties(self, mirror: Mirror) -> bool:
         """Whether the shadow model ties weights that the model no longer does."""
@@ -256,15 +273,17 @@ class WeightSource(abc.ABC):
     def needed(self) -> dict[str, list[str]]:
         """Returns the tensors that a loaded state must have.
 
-        Each key is a canonical name. Its value lists the names that per-tensor rules, such as `drop=`, match against.
+        Each key is a canonical name. Its value lists the names that a schedule's rules, such as `drop=`, are matched
+        against: normally just the key, but for a shard, the names of all full tensors that it has slices of.
         """
         return {}
 
     def values_in(self, state: Tensors, needed: Collection[str], is_as_saved: bool) -> dict[str, Any]:
-        """Returns a state's tensors as the model would load them, by canonical names and in the state's precision.
+        """Returns the values that the model's tensors would have after loading `state`, keyed by canonical names.
 
-        A tensor in `needed` is returned only if the state supplies it. `is_as_saved` means that the state is in the
-        format of the model's own state_dict(), not that of state_of(). Raises ManifestError if the state does not fit.
+        The values are not rounded to the model's dtypes. If `state` lacks a tensor that is named in `needed`, the
+        result lacks it too, so that the caller can tell. `is_as_saved` means that `state` is in the format of the
+        model's own state_dict(), not that of state_of(). Raises ManifestError if `state` does not fit the model.
         """
         return {canonical_name(name): value for name, value in state.items()}
 
@@ -304,9 +323,10 @@ class WeightSource(abc.ABC):
 
 
 def map_tensors(function: Callable[[torch.Tensor], torch.Tensor], tensors: Tensors) -> dict[str, Any]:
-    """Applies a function to each tensor of a dict in the format of Client.trainer.
+    """Applies a function to each tensor in a dict of tensors or lists of shards, as Client.trainer takes it.
 
-    The value for a sharded tensor may be a list of shards, or an expanded placeholder, which is left unchanged.
+    A tensor that this rank does not push is represented by a placeholder: one element expanded to the full shape.
+    Placeholders are returned unchanged.
     """
 
     def apply(value: Any) -> Any:

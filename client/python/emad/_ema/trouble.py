@@ -28,13 +28,14 @@ _log = logging.getLogger("emad")
 class Trouble:
     """Tracks whether the daemon is currently failing or unresponsive.
 
-    After a timeout, a background thread waits for the daemon so that training does not have to. The C library has such
-    a thread for pushes. This class starts one for any other request, such as a schedule change.
+    After a request times out, a background thread waits for the daemon to answer, so that training does not block. If
+    the request was a push of the weights, the C library provides that thread. For any other request, such as a schedule
+    change, this class starts one.
     """
 
     def __init__(self) -> None:
         self.warning = Once()
-        """The warning about the present failure. Each failure gets a new one."""
+        """Records whether the user was warned of the current failure. end() resets it for the next failure."""
         self._waiting: threading.Thread | None = None
 
     @property

@@ -18,7 +18,11 @@ from .._push import fences
 
 CHECKED_STEPS = 3
 SWAPPED_STEPS = 10
-"""The check also ends after this many EMA swaps. It would otherwise never end if the script swaps at every step."""
+"""The check ends after CHECKED_STEPS steps, or after the EMA was swapped into the model this many times.
+
+A step with a swap does not count as checked, so without this limit the check would never end in a script that swaps at
+every step.
+"""
 
 _ROW_WORDS = 1021  # A prime, so that rows do not line up with the dimensions of a layer's weights.
 _INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
@@ -90,16 +94,17 @@ class WriteCheck:
         self._steps_left -= self._compare()
 
     def fence(self) -> None:
-        """Checks the weights for writes before emad itself overwrites them, as in a swap.
+        """Checks the weights for writes just before emad itself overwrites them, as when it swaps the EMA in.
 
-        This does not count as a checked step, because the forward pass may still follow. A swap in another thread is
-        ignored: it usually concerns another model, and it restores the weights exactly.
+        The step does not count toward CHECKED_STEPS, because its forward pass, which might write to the weights, may
+        not have run yet. Calls from a thread other than the one that called begin() are ignored: such a swap usually
+        concerns another model, and it restores the weights exactly.
         """
         if threading.get_ident() == self._thread:
             self._swaps_left -= self._compare()
 
     def cancel(self) -> None:
-        """Drops the references to the watched weights. A later update is checked instead."""
+        """Abandons the check of this update and releases the weights. The next begin() starts a new check."""
         self._weights = []
 
     def _compare(self) -> bool:
@@ -121,10 +126,11 @@ def _mark_of(tensor: torch.Tensor) -> tuple[int, int]:
 
 
 def _checksum_of(tensor: torch.Tensor) -> torch.Tensor:
-    """Returns the sum of the tensor's bits, viewed as the widest integers that fit.
+    """Returns a checksum of the tensor: the sum of its bytes, reinterpreted as integers (int64 where possible).
 
-    The sum may overflow and wrap around, because summing in a wider dtype would need a copy. Each word is weighted by
-    its position in a row of _ROW_WORDS, so that permuted values are detected too.
+    The sum is allowed to wrap around, because summing in a wider dtype would need a copy. The integers of a contiguous
+    tensor are laid out in rows of _ROW_WORDS, and each column is multiplied by a different odd number, so that
+    reordering the values changes the checksum too.
     """
     tensor, size = tensor.detach(), tensor.element_size()
     if not tensor.is_contiguous() or tensor.numel() <= 1:
@@ -135,5 +141,7 @@ def _checksum_of(tensor: torch.Tensor) -> torch.Tensor:
     rest = len(words) % width
     columns = words[rest:].view(-1, width).sum(0, dtype=words.dtype).long()
     columns[:rest] += words[:rest]
-    columns ^= columns >> 32  # Without this, an even number of flipped sign bits would cancel out.
+    # Mix the high bits into the low bits. Otherwise a flipped top bit (a float's sign) would add 2**63 to the result in
+    # any column, and two such flips would cancel out when the sum wraps around.
+    columns ^= columns >> 32
     return (columns * torch.arange(1, 2 * width, 2, device=words.device)).sum()

@@ -36,7 +36,8 @@ class Part:
     tensors: dict[str, StoredTensor]
     unsupported: dict[str, Unsupported]
     is_state_dict: bool
-    # If this part is inside an optimizer or replay buffer, the length of that object's path in `keys`. Otherwise -1.
+    # If this part is inside an optimizer or replay buffer, the number of leading `keys` that lead to that object, such
+    # as 1 for ("optimizer", "state", "0"). Otherwise -1.
     training_depth: int
 
     @property
@@ -98,7 +99,10 @@ class Checkpoint:
         # DeepSpeed always has master weights, which it stores in other files.
         self.has_master_weights = "ds_version" in _children(state)
         self.fingerprinted: list[str] = []
-        """The key prefixes of state_dicts with emad metadata, which becomes invalid when their values change."""
+        """The key prefixes of the state_dicts that have emad's metadata, such as the EMA's update count.
+
+        The metadata is valid only for the saved tensor values, so merging those tensors invalidates it.
+        """
         self._parts = list(self._walk(state, (), -1, set()))
         self.tensors = {part.full_name(name): one for part in self._parts for name, one in part.tensors.items()}
 

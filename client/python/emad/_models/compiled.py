@@ -25,8 +25,9 @@ is_exporting: Callable[[], bool] = getattr(
 """Returns whether torch.export is tracing. Before PyTorch 2.7, a strict export looks the same as torch.compile."""
 
 if hasattr(_compiler, "is_exporting") and torch.__version__ < (2, 13):
-    # Before PyTorch 2.13, Dynamo replaces is_exporting() by True even under torch.compile, so a compiled EMA module
-    # would never be refreshed. assume_constant_result() makes Dynamo call the real function instead.
+    # Before PyTorch 2.13, Dynamo treats is_exporting() as True even under torch.compile. A compiled EMA module would
+    # then act as if it were being exported, and never fetch new weights from the daemon. assume_constant_result() makes
+    # Dynamo call the real function instead.
     is_exporting = _compiler.assume_constant_result(lambda: _compiler.is_exporting())
 
 _REASON = "it asks emad's daemon. To have an averaged module as one graph, compile a copy of it: copy.deepcopy(ema.ema)"
@@ -39,7 +40,8 @@ def uncompiled(function: Function) -> Function:
     def call(*arguments: Any, **options: Any) -> Any:
         return (getattr(function, "_emad_uncompiled", None) or _disabled(function))(*arguments, **options)
 
-    # Apply torch.compiler.disable() early, so that the error of torch.compile(fullgraph=True) includes _REASON.
+    # Apply torch.compiler.disable() now and not only at the first call, which Dynamo may be tracing. Then the error
+    # that torch.compile(fullgraph=True) raises for this function includes _REASON.
     _disabled(function)
     return call  # type: ignore[return-value]
 

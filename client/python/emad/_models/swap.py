@@ -140,7 +140,11 @@ class Swap:
             later = swaps[swaps.index(self) + 1 :]
 
             def home(memory: torch.Tensor) -> torch.Tensor:
-                """Returns `memory`, or its backup in a newer active swap, which will write that back later."""
+                """Returns where to restore a tensor's original values: normally into `memory`, the tensor's own data.
+
+                If a newer swap of the same tensor is still active, the values go into that swap's backup instead, and
+                reach the tensor when that swap ends.
+                """
                 return next((raw for swap in later if (raw := swap.raw_of(memory)) is not None), memory)
 
             with torch.inference_mode():

@@ -18,7 +18,10 @@ Kept = tuple[Phase, Optional[Incoming]]
 
 
 class Handover:
-    """Implements the names.Holder protocol for an engine."""
+    """Lets an EMA give up its name when a later EMA in this process is constructed with the same name.
+
+    The methods are documented in the protocol that this class implements, Holder in names.py.
+    """
 
     def __init__(
         self, session: Session, pusher: Pusher, reader: Reader, resumer: Resumer, turns: Turns,
@@ -53,7 +56,8 @@ class Handover:
             return
         self._on_displacement()
         self._resumer.displace(kept[1])
-        # If another thread trains this EMA, rename it now and not at its next update, as that thread may read it first.
+        # An EMA that has lost its name normally gets a new one at its next update. If another thread trains this EMA,
+        # rename it right away, because that thread may read the EMA before it updates it again.
         others = {thread.ident for thread in threading.enumerate()} - {threading.get_ident()}
         renames_now = kept[1] is not None and self._turns.training_thread in others and self._session.topology.is_alone
         if renames_now:

@@ -1,6 +1,7 @@
-"""An in-memory copy of the EMA, which the job reads instead of the daemon's until its next update.
+"""An in-memory copy of the EMA, such as a state that was just loaded from a checkpoint.
 
-The processes of a node share the copy, because all DDP replicas need it and one rank may save all shards.
+Until the job's next update, reads use this copy instead of the EMA in the daemon. The copy is in memory that the
+processes of a node share, because every DDP replica needs it, and a single rank may save the shards of all ranks.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ class Held(NamedTuple):
     dtypes: Mapping[str, Dtypes]
     """The dtypes that the daemon would use, by profile. Computed on load, as the model may be freed before a read."""
     is_complete: bool = True
-    """False if the state is rounded or lacks profiles, so that the daemon may have a better copy."""
+    """False if the state was saved in lower precision, and the daemon has not been asked for the exact values yet."""
 
     def view(self, session: Session, profile: str | None) -> Tensors:
         """Returns a profile as the daemon would serve it. A profile that the state lacks gets the main one's values."""
@@ -55,7 +56,10 @@ class Held(NamedTuple):
         return as_served(session, self.dtypes.get(profile, {}), self.views.get(profile, self.views[main]))
 
     def read(self, session: Session, profile: str | None, consume: Consume, known: tuple[int, int]) -> Version:
-        """Like Reader.read(), but reads this copy."""
+        """Calls `consume` with a profile's tensors from this copy, and returns their version, like Reader.read().
+
+        `consume` is skipped if `known`, the (version number, step) that the caller has already read, is still current.
+        """
         version = Version(-1 - session.record.generation, self.step)
         if version[:2] != known:
             with torch.no_grad():
@@ -63,7 +67,11 @@ class Held(NamedTuple):
         return version
 
     def as_state(self, session: Session, every: int | None, with_values: bool) -> State:
-        """Returns a copy for a checkpoint. Its header still identifies the run that the loaded state came from."""
+        """Returns the values as a State to save in a checkpoint.
+
+        The State keeps the header of the state that was loaded, so it still identifies the run that the values came
+        from.
+        """
         main, header = session.options.profile, self.state.header
 
         def values_of(profile: str) -> Any:
@@ -79,9 +87,10 @@ class Held(NamedTuple):
         return self._replace(state=replace(self.state, updates=updates, calls=None, header=None), step=step)
 
     def completed(self, session: Session, run: Run) -> Held:
-        """Adds the profiles that the state lacks, from the stored run at the same step. All ranks must call it.
+        """Returns this copy with its missing profiles filled in from `run` at the same step. All ranks must call this.
 
-        If the stored values equal the state's up to rounding, they replace them, because they have full precision.
+        If the run's main profile equals the loaded one up to rounding, the run's values also replace the loaded values,
+        because the daemon stores them in full precision.
         """
         state, main = self.state, session.options.profile
         wanted = [name for name in session.profiles(rules=()) if state.header is None or name not in state.profiles]
@@ -92,9 +101,10 @@ class Held(NamedTuple):
         return of_state(session, replace(state, profiles={**state.profiles, **found}), self.step) if found else self
 
     def is_within_reach(self, session: Session, is_loaded: bool) -> bool:
-        """Whether all processes that use this daemon can read the copy. All ranks must call it.
+        """Whether every process that uses this daemon can read the in-memory copy. All ranks must call this method.
 
-        Processes on other hosts cannot map it. `is_loaded` means that each DDP replica may have loaded its own.
+        The copy is in shared memory, which processes on other hosts cannot map. That does not matter for DDP if the
+        copy comes from load_state_dict() (`is_loaded`), because each replica can load the state itself.
         """
         plan = session.topology.plan
         if plan is None:
@@ -124,11 +134,15 @@ def of_state(session: Session, state: Incoming, step: int) -> Held:
 
 
 def copied_into(spare: Tensors, state: Incoming) -> Incoming:
-    """Copies a state into the `spare` tensors where they fit, which is faster than filling new memory."""
+    """Returns a copy of `state` that reuses the memory of `spare`, a dict of tensors that are no longer needed.
+
+    A spare tensor is reused if its name, shape and dtype match. That is faster than writing to newly allocated memory.
+    """
     values, reused = next(iter(state.profiles.values())), {}
     for name in spare.keys() & values.keys():
         value, target = values[name], spare[name]
-        # An expanded placeholder has no memory to reuse.
+        # Skip the placeholders for tensors that this rank does not push. They are one element expanded to the full
+        # shape, so they are not contiguous and have no memory to reuse.
         is_plain = type(target) is torch.Tensor and target.is_contiguous()
         if is_plain and (target.dtype, target.shape) == (value.dtype, value.shape):
             reused[id(target)] = value, target  # Tied weights share one target, which is filled once.
@@ -141,7 +155,10 @@ def copied_into(spare: Tensors, state: Incoming) -> Incoming:
 
 
 def of_version(session: Session, run: Run, step: int) -> Held | None:
-    """Copies a stored version from the daemon, or returns None if it lacks the main profile. All ranks must call it."""
+    """Copies the EMA of `run` at `step` from the daemon into memory. All ranks must call this function.
+
+    Returns None if the main profile is not available at that step.
+    """
     stored = runs.version_of(session, run, step, session.profiles(rules=()))
     if (main := stored.get(session.options.profile)) is None:
         return None
@@ -178,7 +195,7 @@ def as_served(session: Session, dtypes: Dtypes, view: Tensors) -> dict[str, Any]
 
 
 def has_node(session: Session, view: Tensors) -> bool:
-    """Whether `view` covers all shards that this node's daemon would have."""
+    """Whether `view` has the values of all shards on this node, and not only those of some of its ranks."""
     plan, parts = session.topology.plan, parts_of(view)
     for box in () if plan is None else (box for name, box in plan.boxes.items() if name not in plan.further):
         shared = filter(None, (part.shared_with(box.offset, box.extent) for part, _ in parts.get(box.tensor, ())))

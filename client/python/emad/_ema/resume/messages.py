@@ -54,7 +54,10 @@ def of_lacking(facts: Facts, decision: Decision, profiles: list[str]) -> str:
 
 
 def rollback_command(name: str, run: str | None) -> str:
-    """Returns the emactl command that restores an archived run. It uses --run, as --aside would pick the latest one."""
+    """Returns the emactl command that restores the archived run with the id `run`.
+
+    The command selects the run by id, because `emactl rollback --aside` restores whichever run was archived last.
+    """
     command = f"`emactl rollback {shlex.quote(name)} --run {run or 'ID'}`"
     return command if run else f"{command}, with its id from `emactl history {shlex.quote(name)}`,"
 
@@ -135,7 +138,8 @@ def report(name: str, facts: Facts, decision: Decision, cause: str, archived_run
     is_narrow = facts.loaded is not None and facts.loaded.is_narrow
     uses_loaded_values = updates and decision.action in (Action.RESTORE, Action.START_NEW)
     if is_narrow and uses_loaded_values:
-        # Do not warn for this alone. Third-party classes keep a 16-bit model's EMA in 16 bits, so nothing was lost.
+        # Add a note, but do not turn the message into a warning. Third-party EMA classes keep a 16-bit model's EMA in
+        # 16 bits, so a state that they saved has lost no precision.
         text += f"{'. ' if text else ''}The loaded values have 16 bits, so a float32 EMA that was saved in them is rounded. {EXACT}"
     if _is_rerun(facts, decision):
         is_exact, text = False, _RERUN.format(updates)

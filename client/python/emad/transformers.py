@@ -57,8 +57,8 @@ _FOLDER = "ema"  # The EMA's subdirectory in each checkpoint.
 _PARTIAL = ".ema"  # The temporary directory, next to the checkpoints, in which the EMA is written first.
 _WEIGHTS = "model.safetensors"
 _USUAL_WEIGHTS = ("model*.safetensors", "pytorch_model*", "adapter_model.*")
-# The file with the update count, run id and further profiles. It also has the EMA's values if a subclass of the Trainer
-# or the model saves weights in a custom format.
+# The file with the update count, the run id and the additional EMAs of `profiles=`. If a Trainer subclass or a model
+# subclass saves weights in a custom format, this file also has the main EMA's values.
 _EXTRAS = "emad_state.pt"
 
 
@@ -83,26 +83,28 @@ class _Tag(str):
 class EMACallback(TrainerCallback):  # type: ignore[misc]  # mypy does not see the types of transformers.
     """Keeps an EMA of the model while a Trainer trains it.
 
-    The metrics of each evaluation are stored as scores (see ``emad.View.score``), and the daemon keeps the best
-    versions. Scores from other processes appear in the Trainer's loggers as "ema/NAME", with the evaluated step as
-    "ema/step".
+    The metrics of each evaluation are stored as scores (see ``emad.View.score``), and the daemon keeps the
+    best-scoring versions of the EMA. Scores from other processes appear in the Trainer's loggers as "ema/NAME", with
+    the evaluated step as "ema/step".
 
     Each checkpoint has the EMA in a subdirectory "ema", which can be loaded in the same way as the checkpoint. emad
-    warns if it cannot write that directory or match the checkpoint's layout. In every callback's ``on_train_end()`` and
-    after ``train()`` the model holds the EMA, so ``save_model()`` saves it. This is the final EMA, or with
-    ``load_best_model_at_end`` the best checkpoint's. For a model with a PEFT adapter, only the trained parameters are
-    averaged, and PEFT loads the "ema" directory. If Ctrl-C or an error ends ``train()``, the model keeps its raw
-    weights so that training can continue, while ``evaluate()`` and ``save_model()`` both use the EMA.
+    warns if it cannot write that directory or match the checkpoint's layout. For a model with a PEFT adapter, only the
+    trained parameters are averaged, and PEFT can load the "ema" directory.
+
+    When training ends, the EMA is copied into the model before any callback's ``on_train_end()`` runs, so from then on
+    ``save_model()`` saves the EMA. This is the final EMA, or the best checkpoint's EMA if ``load_best_model_at_end`` is
+    set. If Ctrl-C or an error ends ``train()``, the model keeps its raw weights so that training can continue, while
+    ``evaluate()`` and ``save_model()`` both use the EMA.
 
     With ``resume_from_checkpoint=`` the EMA resumes exactly from the checkpoint, in all profiles, and keeps its scores
-    up to that step. Without it, a previous run under the name is archived.
+    up to that step. Without that argument, a previous run with the same ``name`` is archived.
 
     Args:
         trainer: The Trainer that the callback is added to. From now on its ``evaluate()`` evaluates the EMA weights.
         name: The name of the EMA at the daemon, as for ``emad.torch.ModelEMA``.
         decay: The largest decay, by default 0.9999.
         tau: The length of the warm-up in updates, by default 2000.
-        schedule: A schedule to use instead of these two, such as ``"constant:decay=0.999,begin=1000"``.
+        schedule: A schedule to use instead of ``decay`` and ``tau``, such as ``"constant:decay=0.999,begin=1000"``.
         profiles: Further EMAs of the same weights, such as ``{"slow": "yolo:decay=0.99999"}``.
         every: Copy the weights at every k-th update only.
         precision: The precision of the EMA. By default the EMA of 16-bit weights is kept in float32.
@@ -110,10 +112,10 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # mypy does not see t
         guards: Checks that the weights must pass, such as ``"norm_jump=10"``.
         posthoc: The steps between the snapshots from which ``emactl tune`` finds the best EMA length.
         url: The daemon's address.
-        metrics: The names of the only metrics to store as scores, with or without "eval_". By default all but counters
-            and timings are.
-        lower: Whether lower is better, by name: ``{"crps": True}``. Otherwise ``greater_is_better`` decides for
-            ``metric_for_best_model``, and the name for the others.
+        metrics: The names of the only metrics to store as scores, with or without "eval_". By default all metrics are
+            stored, except for counters and timings.
+        lower: Whether lower is better for each metric, such as ``{"crps": True}``. By default ``greater_is_better``
+            decides this for ``metric_for_best_model``, and for other metrics it is inferred from their names.
         **arguments: The other options of ``emad.torch.ModelEMA``, except for the model, ``optimizer`` and ``updates``.
 
     Raises:
@@ -241,7 +243,9 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # mypy does not see t
         is_logging_step = control.should_log or control.should_evaluate
         if state.is_world_process_zero and is_logging_step:
             self._unlogged += self._running().new_scores()
-        if self._unlogged:  # Log one row per step, because TensorBoard shows one value per step.
+        # Log at most one evaluation per training step. Each is logged at the current global step, for which TensorBoard
+        # shows only one value.
+        if self._unlogged:
             self._log(self._unlogged.pop(0), args, state, control)
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
@@ -280,11 +284,14 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # mypy does not see t
             return
         for row in self._unlogged + (self.ema.new_scores() if trainer.state.is_world_process_zero else []):
             self._log(row, trainer.args, trainer.state, trainer.control)
-        # Keep a copy of the raw weights only if a custom callback might save a checkpoint. The built-in ones do not.
+        # A checkpoint that a callback saves in on_train_end() needs the raw weights, which the EMA is about to
+        # overwrite. Only custom callbacks do that, so keep a copy of the raw weights only if there is one.
         may_save = not all(_is_usual(one.on_train_end) for one in trainer.callback_handler.callbacks)
         has_part = self.ema.is_sharded or trainer.args.should_save
         self._final = FinalWeights(self.ema, trainer.model_wrapped, keeps_raw=may_save and has_part)
-        if hasattr(trainer, "_save_checkpoint"):  # FSDP and DeepSpeed save weights outside save_model().
+        # Checkpoints must have the raw weights. Wrapping save_model() is not enough for that, because with FSDP and
+        # DeepSpeed, _save_checkpoint() also writes weights by other means.
+        if hasattr(trainer, "_save_checkpoint"):
             self._hooks.enter_context(surrounding(trainer, "_save_checkpoint", self._raw_weights))
         try:
             self._load_final()
@@ -301,8 +308,8 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # mypy does not see t
                 self._validation.keeping_own_buffers(self._trainer.model),
             ):
                 self._following().copy_to(self._trainer.model_wrapped)
+        # If the best checkpoint has no EMA, leave the model as it is. The user was warned when it was saved.
         elif (stored := _stored_in(best)) is not None:
-            # If the best checkpoint has no EMA, a warning was already issued when it was saved.
             with self.ema.modes_of(self._trainer.model).training(), torch.no_grad():
                 fill_sharded(unwrap(self._trainer.model), by_canonical_names(stored[0]))
 
@@ -421,7 +428,9 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # mypy does not see t
                 self._is_saved_by_trainer or self.ema.is_saved_together or (self._has_adapter and self.ema.is_sharded)
             )
             if needs_all_ranks:
-                self.save(partial)  # No on_any_mount() here: a retry would repeat collectives on this rank alone.
+                # on_any_mount() retries a failed save. Here that would hang, because only this rank would repeat the
+                # collectives in save().
+                self.save(partial)
             else:
                 on_any_mount(partial, self.save)
             torch.save(extras, partial / _EXTRAS)

@@ -49,10 +49,16 @@ class DiskCheck:
     def __init__(self, link: _Link, name: str, rank: int) -> None:
         self._link, self._name, self._rank, self._epoch = link, name, rank, 0
         self.is_wanted = False
-        """Whether to check at all. False before the trainer registers, and when it closes to make way for another."""
+        """Whether run() checks the checkpoint.
+
+        It is False until the trainer has registered, and if the trainer closes only so that the job can register again.
+        """
 
     def run(self, epoch: int) -> None:
-        """Warns if the checkpoint fails, now or later, and never raises. `epoch` identifies the closed trainer."""
+        """Warns if the daemon fails to write the final checkpoint, even if that happens after this call. Never raises.
+
+        `epoch` is the id of the closed trainer's registration, which distinguishes it from other trainers of its rank.
+        """
         if not self.is_wanted:
             return
         self._epoch = epoch
@@ -78,7 +84,8 @@ class DiskCheck:
         has_other_trainer = bool(attached) and not is_leaving
         if checkpoint is None or has_other_trainer:
             return None
-        # Do not wait for a step that some rank has not pushed, because it may never complete.
+        # "lag" counts the pushes that the daemon has yet to average. Wait for them, unless "waits_for" says that they
+        # depend on someone else, such as a rank that has not pushed that step and may never do so.
         is_updating = shown["lag"] and not shown["waits_for"]
         is_unfinished = is_leaving or is_updating or checkpoint["writing"]
         if is_unfinished:

@@ -84,7 +84,9 @@ class _Chooser:
         self._wish = wish
         self._seconds = default if timeout is None else timeout
         self._deadline = time.monotonic() + self._seconds
-        self._is_patient = timeout is None  # do not count the first view, which may be read from disk
+        # Unless the caller gave a timeout, restart the deadline after the first view has been opened. That view can be
+        # slow, because the daemon may have to read the EMA from disk.
+        self._is_patient = timeout is None
         self._latest: int | None = None
 
     def choose(self) -> _Choice:
@@ -105,5 +107,6 @@ class _Chooser:
         before, self._latest = self._latest, latest
         if before is None or latest <= before:
             return _Choice(latest, left, left == 0, "")
-        # Training moved on during the failed attempt. Stay ahead of it by making all ranks wait for a future step.
+        # Training advanced during the last attempt, so the latest step may be replaced again before all ranks open it.
+        # Choose a future step instead, for which all ranks are already waiting when it arrives.
         return _Choice(latest + 2 * (latest - before), min(left, _ADVANCE_SECONDS), left == 0, "")

@@ -96,7 +96,8 @@ class ModuleSource(WeightSource):
         leaves out a frozen `teacher_model`, as Ultralytics' ModelEMA does.
         """
         self._reference = ModelReference(as_module(model))
-        # For a list of pipeline stages, as_module() creates a container that only a strong reference keeps alive.
+        # Whether the model may be held by a weak reference. A list of pipeline stages may not: as_module() wraps it in
+        # a new container module, which nothing else keeps alive.
         self._may_be_weak = not is_stage_list(model)
         super().__init__(type(self.module).__name__, owner)
         self.is_pipeline = is_stage_list(model)
@@ -113,9 +114,11 @@ class ModuleSource(WeightSource):
         # Drop the optimizer from the options, so that the EMA does not keep its state alive.
         self._options = dataclasses.replace(options, optimizer=None)
         self._has_teacher = False  # Whether the stored run, made by an earlier release, averages `teacher_model`.
-        # The tensor names of the stored run. Earlier releases registered tied weights under all their names.
+        # The names under which the EMA already stores tensors. A tied weight normally gets only one, but a run from an
+        # earlier release has it under each of its names, and must keep them all.
         self._known: Collection[str] = ()
-        # Earlier releases registered tensors with Fabric's wrapper prefix. This maps each current name to those names.
+        # Maps a tensor's name to its names in a run from an earlier release. Those releases kept the prefixes that
+        # Lightning Fabric's wrapper adds, so one tensor could have several names.
         self._former: dict[str, list[str]] = {}
         self.found: Places
         # A template for copies of the module, and the tensor shapes for which it was made.
@@ -149,7 +152,7 @@ class ModuleSource(WeightSource):
         return places
 
     def choose(self, names_at_daemon: Callable[[], Collection[str] | None]) -> None:
-        """Decides which tensors are averaged. all_places() returns the result."""
+        """Decides which tensors are averaged, and stores that decision for all_places() to apply."""
         known, teacher = functools.cache(lambda: names_at_daemon() or ()), self._frozen_teacher(self.module)
         self._has_teacher = teacher is not None and any(name.startswith(f"{TEACHER}.") for name in known())
         found = Places(self.module, self._teacher_of(self.module))
@@ -176,7 +179,8 @@ class ModuleSource(WeightSource):
             self._bind(self._places_of(self.module))
         self._known = {canonical_name(place.name) for place in self.places}
         for name, parameter in named_parameters_in(self.module):
-            # Warn only of empty weights and biases. Some modules keep another empty parameter to track their device.
+            # Warn only if the name has "weight" or "bias" in it. Other empty parameters can be intentional: some
+            # modules keep one just to look up their own device.
             if parameter.numel() == 0 and any(word in name.rpartition(".")[2] for word in ("weight", "bias")):
                 advice = "if a library keeps its values elsewhere, they are not averaged"
                 warn(f"parameter '{name}' of '{self.name}' has no elements: {advice}", ModelWarning)
@@ -200,7 +204,9 @@ class ModuleSource(WeightSource):
         if target is self.model and self.found.seem_current():
             if self._may_be_weak or self.is_pipeline:
                 return None
-            # The script has passed this same model twice, so it is not a temporary and a weak reference is safe.
+            # Since forget_weights(), the model has been held by a strong reference, because the script may pass a
+            # temporary model to each update. Now it has passed the same model again, so the script itself keeps that
+            # model alive, and a weak reference is safe.
             self._may_be_weak = True
         found = self._places_of(unwrap(target))
         found.places = self._in_registered_order(found.places)
@@ -211,8 +217,9 @@ class ModuleSource(WeightSource):
         needed = {id(one.found()) for one in own if name_of(one) in kept or name_of(one).startswith(self.unlisted)}
         # Keep non-contiguous parameters, from which the averaged module gets its memory format, such as channels_last.
         needed.update(id(one) for one in parameters_in(self.module) if is_plain(one) and not one.is_contiguous())
-        # Keep the weights of layers that merge them in eval(), as LoRA does. emad unmerges such layers before it reads
-        # an unaveraged tensor, and that needs their real weights.
+        # Some layers change their weights in train() and eval(): LoRA merges its adapter into the base weight. Before
+        # emad reads a tensor that has no average from the model, it undoes that merge. So if there are such tensors,
+        # these layers must keep their real weights.
         if self.following(dict.fromkeys(name for name in map(name_of, self.places) if name not in kept)):
             needed.update(id(one) for layer in writing_layers(self.module) for one in parameters_in(layer))
         stand_in = stand_in_for(self.module, {id(one.found()) for one in own} - needed, self._not_copied())
@@ -241,9 +248,9 @@ class ModuleSource(WeightSource):
         return {key: value for key, value in found.items() if value}
 
     def lacking(self, found: Places, module: torch.nn.Module | None) -> dict[str, Any]:
-        """Returns the run attribute ``emad.lacks``, which describes the state_dict entries that the daemon lacks.
+        """Returns the value of ``emad.lacks``, which tells readers which state_dict entries the daemon does not store.
 
-        They include the get_extra_state() entries of `module`, if it is given.
+        If `module` is given, its get_extra_state() entries are listed too.
         """
         registered = {*map(name_of, found.places), *(name_of(tie.place) for tie in found.ties)}
         why = "they are not averaged; ema.save() in the training script writes them, too"
@@ -274,7 +281,10 @@ class ModuleSource(WeightSource):
         return with_ties(self._loaded(self.without_base(state), needed, is_as_saved), self.found.ties)
 
     def without_base(self, state: Tensors) -> Tensors:
-        """Returns `state` without the entries of quantized tensors, which the EMA always takes from the model."""
+        """Returns `state` without the entries of quantized tensors, such as the frozen base weights in QLoRA.
+
+        These are never loaded into the EMA, which uses the model's own tensors for them.
+        """
         base = {*base_entries(self.module, state), *(key for key, value in state.items() if is_unreadable(value))}
         kept: Any = copies.copy(state) if base else state  # A shallow copy keeps the state's _metadata.
         for key in base:
@@ -306,7 +316,8 @@ class ModuleSource(WeightSource):
 
     def as_saved(self, state: Any) -> Any:
         absent = () if self._trainable_only else (place for place in self.found.all if place.state_name not in state)
-        # Add the quantized weights temporarily, because their layers read the scales from them in state_dict().
+        # The EMA lacks the quantized weights, but a quantized layer's state_dict() reads the quantization scales from
+        # its weight. So add the model's quantized weights temporarily, for as_model_saves().
         base = [place for place in absent if is_unreadable(place.found())]
         state.update((place.state_name, for_state(place.raw())) for place in base)
         saved = as_model_saves(self.module, state)
@@ -436,9 +447,10 @@ def _are_alike(one: torch.Tensor, other: torch.Tensor) -> bool:
 
 
 def without_counters(view: Tensors) -> dict[str, Any]:
-    """Returns only the floating-point tensors, for copy_to() into the model that is being trained.
+    """Returns only the floating-point tensors, for copying the EMA into the model that is being trained.
 
-    That model keeps its own counters and flags, because the EMA may still have their initial values.
+    That model must keep its integer and bool tensors, such as BatchNorm's `num_batches_tracked`, because the EMA's
+    copies of them may still have the values from the start of training.
     """
     return {name: value for name, value in view.items() if value.is_floating_point()}
 

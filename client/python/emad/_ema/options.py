@@ -41,19 +41,20 @@ class Options:
         schedule: A schedule to use instead of the class's own, such as ``"constant:decay=0.999"``. ``emactl explain``
             lists them.
         profiles: Additional EMAs of the same weights, such as ``{"slow": "yolo:decay=0.99999"}``.
-        precision: ``"model"`` rounds every operation to the weights' dtype, as the replaced classes do. By default the
-            EMA of bfloat16 and float16 weights is kept in float32. ``"f64"`` is for decays very close to 1.
+        precision: ``"model"`` rounds every operation to the weights' dtype, as the EMA classes that emad replaces
+            do. By default the EMA of bfloat16 and float16 weights is kept in float32. ``"f64"`` is for decays very
+            close to 1.
         updates: The update count to start from.
         resume: Whether to resume the run stored under this name. By default it is resumed if a loaded state or the
             model's weights belong to it. Otherwise it is archived and a new run starts. ``"auto"`` resumes it whatever
-            the weights are, and ``"must"`` also raises if there is none. ``"adapt"`` resumes the tensors that it shares
-            with the model. ``"never"`` archives it, unless a state saved from it is loaded.
-        rewind: What happens if the run is ahead of ``updates``. ``"back"`` rolls it back, and ``"continue"`` keeps its
-            values.
+            the weights are, and ``"must"`` also raises if there is none. ``"adapt"`` resumes the tensors that the run
+            and the model have in common. ``"never"`` archives the run, unless a state saved from it is loaded.
+        rewind: What happens if the stored run has more updates than ``updates``. ``"back"`` rolls the run back, and
+            ``"continue"`` keeps its values and counts on from ``updates``.
         every: Copy the weights at every k-th update only; each copy then counts as k updates. ``"auto"`` uses 1 on the
             CPU. On a GPU it uses 1 unless the copies cannot keep up with training.
         policy: If the daemon lags, ``"block"`` waits, ``"skip"`` skips the update, and ``"coalesce"`` drops an older
-            one.
+            update instead.
         guards: Checks that the weights must pass, as for ``Client.trainer``.
         device_buffer: The GPU memory that emad may use, in bytes or as a string such as ``"2G"``. ``report`` shows
             what ``"auto"`` chose.
@@ -64,8 +65,8 @@ class Options:
         group: The process group that holds the model, if it cannot be inferred, as with pipeline parallelism.
         former_urls: With ``resume="adapt"`` on fewer nodes than before, the daemon URLs of the removed nodes.
         posthoc: Keep two extra EMAs, and snapshot both at this interval in steps. After the run, ``emactl tune`` uses
-            the snapshots to find the best EMA length. Aim for 20 or more. The first update reports the cost in memory
-            and disk.
+            the snapshots to find the best EMA length. Aim for 20 or more snapshots. The first update reports the cost
+            in memory and disk.
         marked: The names of the tensors that the pattern ``@marked`` matches in a schedule's rules.
         in_place: Has no effect. It is accepted for older scripts.
     """

@@ -31,8 +31,8 @@ from .trouble import Trouble
 from .turns import Turns
 from .write_check import WriteCheck
 
-# An update whose weight is an integer below this limit counts as that many steps. Larger weights could overflow the
-# 64-bit step counter.
+# update(weight=n) advances the step counter by n if n is an integer below this limit. A larger n advances it by only
+# one, so that the 64-bit counter cannot overflow.
 _STEPS_MAX = 2.0**40
 
 T = TypeVar("T")
@@ -56,7 +56,8 @@ class Pusher:
         """The number of update() calls. Loads and failures do not change it, so it is the same on all ranks."""
         self._failed_call = -2
         self._write_check = WriteCheck()
-        # One entry per update that was skipped before the resume decision: True if it was refused, False if lost.
+        # The updates that omit() recorded before this job had a run of its own at the daemon. push() reports them
+        # later. An entry is True if the weights were refused, and False if the update failed for another reason.
         self._early: list[bool] = []
         self.are_attributes_unsent = False
         self._phase = phase_of(options.own_schedule, self.every.value)
@@ -79,9 +80,10 @@ class Pusher:
             self._follow_device(tensors, range(len(tensors)))
 
     def limit_every(self) -> bool:
-        """Lowers the copy interval that every="auto" chose if it is too long for the schedules or for frequent reads.
+        """Lowers the number of updates between copies, if every="auto" chose it and it has become too large.
 
-        Returns whether the interval was lowered.
+        The EMA's decay schedules limit that number, and an EMA that is read at nearly every step needs every update.
+        Returns whether the number was lowered.
         """
         every, session = self.every, self._session
         before = every.value
@@ -107,7 +109,8 @@ class Pusher:
         count = _advanced(before, weight)
         self.calls += 1
         self.every.on_update()
-        # Report the updates that were skipped before this job had registered with the daemon.
+        # Report the updates that omit() could not report yet. The trainer counts them from now on, so subtract them
+        # from `session.missed`, or they would be counted twice.
         while self._early:
             is_refused = self._early.pop()
             session.missed.add(Counts(refused=-1) if is_refused else Counts(lost=-1))
@@ -117,7 +120,7 @@ class Pusher:
         is_due = (count.updates - count.extra - self._phase) // every != (
             before.updates - before.extra - self._phase
         ) // every
-        if not is_due:  # Skip the copy. The next one is weighted to cover this update too.
+        if not is_due:  # Skip the copy. To make up for it, the next copy counts as several updates.
             session.commit(count=count)
             if session.trainer is not None:
                 session.trainer.pass_over(count.updates)
@@ -154,7 +157,11 @@ class Pusher:
             self._device.on_step()
 
     def omit(self, refusal: Error | None = None) -> None:
-        """Records that an update was skipped. It counts as refused if `refusal` is given, and otherwise as lost."""
+        """Records that an update was skipped.
+
+        It is counted as "refused" if `refusal` says why the weights were rejected, for example because they contain
+        NaN. Otherwise it is counted as "lost".
+        """
         session, is_refused = self._session, refusal is not None
         self.calls = self._failed_call = self.calls + 1
         if session.trainer is not None and session.record.is_own:
@@ -170,13 +177,17 @@ class Pusher:
 
     @property
     def is_recovering(self) -> bool:
-        """Whether this or the previous update failed. Other ranks may then have skipped it."""
+        """Whether a failure occurred in the current or the previous update.
+
+        Other ranks may have skipped that update too, so this rank should not wait for them to push it.
+        """
         return self.calls <= self._failed_call + 1
 
     def check_stall(self) -> None:
-        """Waits for the latest push.
+        """Raises BusyError if a request has timed out and the daemon is still unresponsive.
 
-        Raises BusyError if a request has timed out and the daemon is still unresponsive.
+        To detect a stall in the latest push too, it waits for that push to end, unless the session is not open or the
+        caller has interrupted another Engine method.
         """
         self.trouble.check_stall()
         may_wait = self._session.is_open and not self._turns.is_interrupting
@@ -190,8 +201,8 @@ class Pusher:
             before = self.is_in_step
             try:
                 self.is_in_step = True
-                # Skip this check for a sharded EMA, because it would raise on one rank and leave the others waiting.
-                # The flush detects a hung daemon instead, and raises on all ranks.
+                # Skip this check for a sharded EMA, because it could raise on one rank and leave the others waiting.
+                # There, a hung daemon is detected when the ranks flush their pushes, which raises on all of them.
                 if session.topology.plan is None:
                     self.check_stall()
                 return work()
@@ -225,7 +236,10 @@ class Pusher:
             self._collect_from_device(trainer, self._device)
 
     def stages(self) -> HostMemory | None:
-        """Returns the shared-memory buffers used for pushes. A swap borrows them to save the model's own weights."""
+        """Returns the shared-memory buffers used for pushes.
+
+        While the EMA is swapped into the model, these buffers are borrowed to hold the model's own weights.
+        """
         if self._device is not None:
             return self._device.memory
         trainer = self._session.trainer
@@ -278,7 +292,10 @@ class Pusher:
         self.warn_failure(error, updates)
 
     def warn_failure(self, error: Exception, updates: int | None = None) -> None:
-        """Like fail(), but does not mark the daemon as hung after a timeout. For pushes, the C library does that."""
+        """Warns of a failure like fail(), but never marks the daemon as hung.
+
+        That is enough for a failed push, because the C library itself tracks whether a push has timed out.
+        """
         self._failed_call, record = self.calls, self._session.record
         self.trouble.begin(record.name, record.count.updates if updates is None else updates, error)
 
@@ -309,7 +326,7 @@ class Pusher:
 
     @property
     def _is_timed(self) -> bool:
-        """Whether every="auto" is chosen by timing the copies, as it is for weights on a GPU."""
+        """Whether the weights are on a GPU. Only then does every="auto" time the copies to choose an interval."""
         if self._session.topology.follows:
             return device_of(self._source.tensors()[:1]) is not None
         return self._device is not None
@@ -332,9 +349,10 @@ class Pusher:
     def _snapshot(
         self, trainer: EngineTrainer, count: Count, enclosure: Enclosure | None, is_again: bool = False
     ) -> None:
-        """Pushes the weights, and then stores `count` in the session's record.
+        """Pushes the weights, and only then sets the session's update counters to `count`.
 
-        This order ensures that a signal handler never sees an update count whose weights have not been submitted.
+        In the opposite order, a signal handler that ran in between would see an update as counted although its weights
+        had not been submitted.
         """
         step, tensors = count.updates, None
         try:
@@ -349,8 +367,8 @@ class Pusher:
             trainer.omit(step)
             self.warn_failure(error)
         except BaseException:
-            # After Ctrl-C it is unknown whether the library received the weights, so push them again. The daemon
-            # ignores a step that it already has.
+            # Ctrl-C may have arrived before or after the weights were handed to the C library, so push them again. A
+            # duplicate is harmless, because the daemon ignores a step that it already has.
             if tensors is not None and self._session.record.count is not count:
                 try:
                     if not is_again:
@@ -367,8 +385,9 @@ class Pusher:
         if device is None:
             trainer.push_taken(step, tensors, enclosure, self.is_asynchronous and check.has_passed)
             return
-        # may_wait lets the copy overlap with training, which needs a smaller GPU buffer. Overlapping is safe only once
-        # WriteCheck has seen no writes between optimizer steps. Until then, fence() makes the training stream wait.
+        # With may_wait, the copy may read the weights during the next forward and backward pass, so the GPU buffer can
+        # be smaller. That is safe only if nothing but the optimizer changes the weights. Until WriteCheck has confirmed
+        # this, fence() makes the training stream wait for the copy.
         device.push(step, tensors, enclosure, may_wait=self.is_asynchronous)
         if not check.has_passed:
             device.fence()
@@ -469,9 +488,10 @@ class Pusher:
 
 
 def _advanced(count: Count, weight: float) -> Count:
-    """Returns the counters after a call of update(weight=weight).
+    """Returns the counters after a call of update(weight=weight), which stands for `weight` ordinary updates.
 
-    An integer `weight` counts as that many steps. Any other counts as one step, and is sent with the push.
+    With weight=3 the step counter advances by 3. With weight=0.5 it advances by 1, and the next push tells the daemon
+    the sum of the `weight` arguments since the previous push.
     """
     if weight == 1:
         return Count(count.updates + 1, count.extra, count.weight + 1, count.is_weighted, count.uncounted)

@@ -51,7 +51,7 @@ class ScoreFeed:
     def skip_own(self, step: int, scores: Mapping[str, Any], profile: str | None) -> None:
         """Keeps poll() from returning scores that this process has submitted, since it has already logged them."""
         for name, value in scores.items():
-            # A score that is not a number was already skipped with a warning.
+            # float() fails for a non-numeric value. Such a score was not stored, and the user has been warned of it.
             with contextlib.suppress(TypeError, ValueError, RuntimeError):
                 self.skip([row_of(step, {name: float(value)}, profile)])
 

@@ -1,4 +1,7 @@
-"""Serializes the calls into an engine, and lets a signal handler detect that it has interrupted one."""
+"""Lets only one thread at a time run the methods of an Engine, the object that updates and reads one EMA.
+
+It also lets a signal handler detect that it has interrupted one of these methods.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ Method = TypeVar("Method", bound=Callable[..., Any])
 
 
 class Turns:
-    """Tracks which thread is running an engine's methods."""
+    """Tracks which thread is running the methods of an Engine, the object that updates and reads one EMA."""
 
     def __init__(self, lock: Any) -> None:
         self.lock = lock
@@ -25,22 +28,32 @@ class Turns:
 
     @property
     def is_busy(self) -> bool:
-        """Whether this thread is already inside an engine call, as when a signal handler has interrupted one."""
+        """Whether this thread is inside an Engine method. A signal handler sees True if it has interrupted one."""
         return threading.get_ident() in self.callers
 
     @property
     def is_interrupting(self) -> bool:
-        """Whether the current engine call has interrupted another one, which may hold the trainer's lock."""
+        """Whether the current Engine method was entered while another one was running, as from a signal handler.
+
+        The interrupted method may be halfway through a push and hold the trainer's lock. It cannot continue until the
+        current method returns, so the current method must not wait for it.
+        """
         return len(self.callers) > 1
 
     @property
     def is_between_updates(self) -> bool:
-        """Whether the caller is the training thread, and not a signal handler that has interrupted the engine."""
+        """Whether this is the training thread, and it is not inside an Engine method such as update().
+
+        It is False in a signal handler that has interrupted such a method.
+        """
         return threading.get_ident() == self.training_thread and not self.is_busy
 
 
 def in_turn(method: Method) -> Method:
-    """Makes a method run under the engine's lock, with `is_busy` set. Its object must have `turns` and `shadow`."""
+    """Decorates an Engine method so that it holds `self.turns.lock`, and `self.turns.is_busy` is True, while it runs.
+
+    The method's object must have the attributes `turns` and `shadow`, as an Engine does.
+    """
 
     @functools.wraps(method)
     def call(self: Any, *arguments: Any, **options: Any) -> Any:
@@ -53,8 +66,9 @@ def in_turn(method: Method) -> Method:
                 result = method(self, *arguments, **options)
                 del callers[depth:]
             except BaseException:
-                # A finally block could itself be interrupted by Ctrl-C, so the cleanup is duplicated here. Also restore
-                # the flags that a with block may have left set when Ctrl-C kept it from exiting.
+                # The cleanup is in both branches, because Ctrl-C could interrupt a finally block before it does
+                # anything. Ctrl-C can also keep a `with mirror.at_work()` or `with torch.no_grad()` inside the method
+                # from exiting, so restore what those two change as well.
                 del callers[depth:]
                 self.shadow.mirror.is_at_work = is_at_work
                 torch.set_grad_enabled(has_grad)

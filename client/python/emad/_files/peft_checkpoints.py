@@ -1,8 +1,9 @@
 """Keeps Hugging Face's Trainer from loading the EMA adapter in a checkpoint as one of the model's adapters.
 
-On resume, the Trainer loads every subdirectory that has an adapter as an extra adapter. Before transformers 5.23 it
-then skips the "default" adapter, which PEFT saves in the checkpoint directory itself. The EMA adapter cannot use
-another file name, because PEFT looks for the same names as the Trainer.
+PEFT saves the trained ("default") adapter at the top of a checkpoint, and emad saves its EMA in a subdirectory. On
+resume, the Trainer loads every subdirectory that has an adapter as an extra adapter. Before transformers 5.23, if there
+is such a subdirectory, the Trainer does not load the top-level adapter at all. The EMA adapter cannot be hidden under
+another file name, because then PEFT could not load it either.
 """
 
 from __future__ import annotations
@@ -13,7 +14,8 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
-_DEFAULT = "default"  # PEFT never writes a subdirectory with this name.
+# PEFT saves the adapter named "default" at the top of a checkpoint, so a subdirectory of this name is always emad's.
+_DEFAULT = "default"
 _WEIGHTS = ("adapter_model.safetensors", "adapter_model.bin")
 _CONFIG = "adapter_config.json"
 
@@ -40,12 +42,17 @@ def checkpoint_without(ema: Path) -> Iterator[Path]:
 
 
 def link_raw_adapter(ema: Path) -> None:
-    """Links the trained adapter into a "default" subdirectory, so that a Trainer without emad's callback loads it."""
+    """Creates a "default" subdirectory in the checkpoint, with links to the files of the trained adapter.
+
+    Without emad's callback, a Trainer that finds the adapter subdirectory `ema` may load only subdirectories. The links
+    make it load the trained adapter too.
+    """
     checkpoint, links = ema.parent, ema.with_name(_DEFAULT)
     if not has_adapter(checkpoint):
         return
     shutil.rmtree(links, ignore_errors=True)
-    # If there are other adapter subdirectories, the EMA's does not change how the Trainer loads "default".
+    # Add the links only if `ema` is the only subdirectory with an adapter. If there are others, the Trainer treats the
+    # "default" adapter just as it would without emad.
     if list(filter(has_adapter, checkpoint.iterdir())) != [ema]:
         return
     links.mkdir()

@@ -176,7 +176,11 @@ def _names_in(path: Path) -> set[str]:
 
 
 def read_safetensors(path: Path) -> tuple[dict[str, torch.Tensor], dict[str, str]]:
-    """Returns a file's tensors and metadata. Undoes save_pretrained()'s conversion, and adds tied aliases."""
+    """Returns a file's tensors and metadata.
+
+    If emad converted the tensors to the names and shapes that save_pretrained() writes, they are converted back to
+    those of the model in memory. A tied weight is stored once, but is returned under each of its names.
+    """
     with _opened(path) as file:
         tensors, metadata = {name: file.get_tensor(name) for name in file.keys()}, file.metadata() or {}  # noqa: SIM118
     tensors = as_in_memory(path, tensors, metadata)

@@ -75,8 +75,9 @@ class _Piece(NamedTuple):
 def save(plan: Plan, views: tuple[View, View] | None, path: str | os.PathLike[str], tied_once: bool) -> Exported:
     """Writes the EMA of all nodes to one file. This is a collective: all ranks must call it.
 
-    The first rank of each node passes two views of its daemon's EMA: one in the file's dtype, and one in the stored
-    dtype, for counting overflows. The other ranks pass None.
+    For `views`, the first rank of each node passes two views of its daemon's EMA, and the other ranks pass None. The
+    first view is cast to the file's dtype, and is written. The second is not cast, and is used to count the values that
+    overflowed in the cast.
     """
     gathered = plan.all_gather("the tensors to save", views and _image_of(views[0]))
     images: dict[int, _Image] = {rank: image for rank, image in enumerate(gathered) if image}

@@ -58,7 +58,8 @@ def attach(address: Sequence[str]) -> Tensors:
         raise OSError("the copy is on another host, or in another container")
     _, path, label, end = address
     with contextlib.suppress(FileNotFoundError), contextlib.ExitStack() as opened:
-        # Use O_PATH, because the descriptor number may belong to another file by now, which must not be opened.
+        # `path` is /proc/PID/fd/N. If that process has freed its copy, N may now refer to an unrelated file, which must
+        # not be opened. O_PATH only takes a reference to the file, so that its label can be checked first.
         descriptor = os.open(path, os.O_PATH)
         opened.callback(os.close, descriptor)
         if label in os.readlink(own := f"/proc/self/fd/{descriptor}"):

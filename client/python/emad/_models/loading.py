@@ -156,8 +156,9 @@ def loaded_by(
     """
     here = copied.state_dict()
     given = named_as_here(state, here)
-    # Skip the model's loading code if it expects its own converted format, but `state` is already keyed by attribute
-    # path. That is the case for an exported EMA and for an FSDP rank's state.
+    # Some models rename or reshape tensors in state_dict(), and expect that format when they load. Do not load `state`
+    # into such a model if it already has the names and shapes of the model's parameters and buffers, as an exported EMA
+    # and an FSDP rank's state do.
     if is_by_path(state, copied) and not is_by_path(here, copied):
         return tensors_in(state)
     as_given = _saved_unchanged(here, copied, given)
@@ -176,7 +177,7 @@ def loaded_by(
         raise StateError(f"the state lacks {error}, which the model needs to load it") from error
     loaded = _tensors_of(copied)
     unexpected = [name for name in getattr(answer, "unexpected_keys", ()) if canonical_name(name) not in loaded]
-    # A hook may have added keys for tensors that the EMA excludes. Do not report those as unexpected.
+    # `loaded` lacks the tensors that emad does not average. A hook may have added keys for them, which are no error.
     left_out = {canonical_name(place.name) for place in Places(module).left_out}
     unexpected = [key for key in unexpected if key not in as_given and canonical_name(key) not in left_out]
     if unexpected and not is_part:
@@ -184,7 +185,9 @@ def loaded_by(
     own, unconverted = _tensors_of(module), dict(as_given.values())
     for name in _unwritten(loaded, needed, tensors_in(state)):
         value = loaded.pop(name)
-        if name in unconverted:  # The model renames this tensor on saving, but cannot load it by that name.
+        # The model saves this tensor unchanged under another key, but did not load it from that key. So take the value
+        # directly from `state`.
+        if name in unconverted:
             loaded[name] = unconverted[name]
         elif type(value) is type(own[name]) is torch.Tensor and not (gaps := value.isnan()).all():
             text = f"the model loads only a part of '{name}' from the state, so the rest has the model's values"
@@ -216,7 +219,11 @@ def _takes_strict(load: Any) -> bool:
 
 
 def _unwritten(loaded: Mapping[str, Any], needed: Collection[str], given: Mapping[str, Any]) -> list[str]:
-    """Returns the `needed` tensors that still hold loaded_by()'s NaN fill. NaN loaded from `given` does not count."""
+    """Returns the names in `needed` whose tensors were not fully loaded.
+
+    loaded_by() fills these tensors with NaN before it loads `given`, so any remaining NaN marks a gap. If `given`
+    itself contains NaN, a tensor is returned only if it is all NaN and `given` lacks its name.
+    """
     spoiled = [name for name in loaded if name in needed and _has_nan(loaded[name])]
     if spoiled and any(map(_has_nan, given.values())):
         return [name for name in spoiled if name not in given and local_part(loaded[name]).isnan().all()]
@@ -229,7 +236,9 @@ def _has_nan(value: Any) -> bool:
 
 
 def copy_to_load(module: torch.nn.Module, state: Mapping[str, Any], known: Mapping[int, Any]) -> torch.nn.Module:
-    """Returns a CPU copy of a module, in a dtype wide enough for `state`. `known` is passed to copy_module().
+    """Returns a CPU copy of a module, in a dtype wide enough for `state`.
+
+    `known` is like deepcopy's memo: it maps the id of an object in the module to its replacement in the copy.
 
     A layer with tensors that emad cannot read, such as quantized ones, is replaced by a plain Module without those
     tensors, because the layer's own loading code would expect them.

@@ -44,7 +44,9 @@ def further_names(alike: Iterable[Sequence[str]], known: Collection[str]) -> dic
     `known` holds the names that an existing EMA stores. These never become aliases, even if they are tied.
     """
     found: dict[str, str] = {}
-    listed: set[tuple[str, str]] = set()  # The likely entries of `emad.tied`, whose size is limited.
+    # The metadata `emad.tied`, which lists the aliases, has a size limit. Estimate its entries and their length. Once
+    # the limit is reached, further names do not become aliases, and are stored as separate tensors.
+    listed: set[tuple[str, str]] = set()
     character_count = 0
     for names in alike:
         own = [name for name in names if name in known] or names[:1]
@@ -85,7 +87,11 @@ def as_attribute(names: Mapping[str, str], own: Iterable[str]) -> dict[str, str]
 
 
 def _modules_alike(name: str, known: str) -> Iterator[tuple[str, str]]:
-    """Yields pairs of module prefixes below which the two tensors have the same relative name, outermost first."""
+    """Yields the pairs of prefixes that remain when a common ending is cut off both names, shortest pair first.
+
+    For "decoder.fc.weight" and "encoder.fc.weight" these are ("decoder.", "encoder.") and then ("decoder.fc.",
+    "encoder.fc.").
+    """
     parts, others = name.split("."), known.split(".")
     count = 0
     while count < min(len(parts), len(others)) - 1 and parts[-1 - count] == others[-1 - count]:
@@ -95,7 +101,10 @@ def _modules_alike(name: str, known: str) -> Iterator[tuple[str, str]]:
 
 
 def with_ties(values: dict[str, Any], ties: Iterable[Tie]) -> dict[str, Any]:
-    """Returns `values`, with each tied tensor that appears only under an alias added under its name in the EMA."""
+    """Returns a copy of `values` in which each tied tensor also has the name under which the EMA stores it.
+
+    For example, if `values` has only the alias "lm_head.weight", the same value is added as "embed.weight".
+    """
     names = ((canonical_name(tie.place.name), canonical_name(tie.known.name)) for tie in ties)
     return {**{known: values[name] for name, known in names if name in values}, **values}
 

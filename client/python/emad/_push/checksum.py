@@ -1,6 +1,7 @@
 """Computes the checksum by which the daemon recognizes a model's weights when a job resumes.
 
-It is needed with a custom avg_fn, where the daemon never receives the weights. Only a sample is copied from the GPU.
+With a custom avg_fn, the script pushes that function's results instead of the model's weights, so the daemon cannot
+compute the checksum itself. The checksum covers a sample of the elements, and only those are copied from the GPU.
 """
 
 from __future__ import annotations

@@ -20,6 +20,7 @@ import emad.torch
 import numpy
 import pytest
 import torch
+import torchscript
 from conftest import WAIT_SECONDS
 from emad._files import tensor_means
 from emad._files.torch_files import map_safetensors
@@ -299,16 +300,22 @@ def test_a_file_that_is_cut_anywhere_is_refused(is_zip, tmp_path):
 
 
 @pytest.mark.filterwarnings("ignore")
+def test_a_torchscript_file_is_refused_with_its_cause():
+    (good,) = save([network().state_dict()])
+    torchscript.trace(torch.nn.Linear(2, 2), torch.ones(2)).save("script.pt")
+    assert_refused([good, "script.pt"], emad.CorruptError, "TorchScript")
+
+
+@pytest.mark.filterwarnings("ignore")
 def test_files_of_other_kinds_are_refused_with_their_cause():
     (good,) = save([network().state_dict()])
-    torch.jit.save(torch.jit.trace(torch.nn.Linear(2, 2), torch.ones(2)), "script.pt")
     with zipfile.ZipFile(good) as source, zipfile.ZipFile("packed.pt", "w", zipfile.ZIP_DEFLATED) as packed:
         for name in source.namelist():
             packed.writestr(name, source.read(name))
     with open("plain.pkl", "wb") as file:
         pickle.dump({"witness": Witness()}, file)
     emad.merge([good], "one.safetensors")
-    causes = {"script.pt": "TorchScript", "packed.pt": "compressed", "plain.pkl": "not written by torch.save"}
+    causes = {"packed.pt": "compressed", "plain.pkl": "not written by torch.save"}
     for file, cause in {**causes, "one.safetensors": "not written by torch.save"}.items():
         assert_refused([good, file], emad.CorruptError, cause)
     assert_refused([good, "missing.pt"], emad.SystemCallError, "missing.pt")

@@ -334,18 +334,21 @@ def summoned():
 
 
 def written_in_a_swap():
-    """A write into gathered parameters lasts only if the script has it written back into the shards."""
+    """The end of a swap undoes a write into gathered parameters, even one that FSDP has written back to the shards."""
     for model in (flat_parameters(), flat_parameters_alone()):
         with emad.torch.ModelEMA(model, name="shards/written", client=client, resume="never") as ema:
-            for factor in (1, 2):
-                with warnings.catch_warnings(record=True) as heard:
-                    warnings.simplefilter("always")
-                    with ema.average_parameters(model), torch.no_grad():
-                        model(torch.arange(WORDS).to(PLACE))
-                        with FullyShardedDataParallel.summon_full_params(model):
-                            for parameter in model.parameters():
-                                parameter *= factor
-                assert sum(one.category is emad.ModelWarning for one in heard) == factor - 1
+            optimizer = torch.optim.SGD(model.parameters(), lr=0.1, foreach=False)
+            for _ in range(2):
+                train(model, optimizer, torch.Generator().manual_seed(rank))
+                ema.update(model)
+            weights, average = whole_of(model), whole(ema.state_dict()["ema"])
+            with ema.average_parameters(model), torch.no_grad():
+                model(torch.arange(WORDS).to(PLACE))
+                with FullyShardedDataParallel.summon_full_params(model):
+                    for parameter in model.parameters():
+                        parameter *= 2
+            assert_equal(whole_of(model), weights)
+            assert_equal(whole(ema.state_dict()["ema"]), average)
         dist.barrier()
 
 

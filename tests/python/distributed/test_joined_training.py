@@ -6,7 +6,7 @@ import shutil
 import subprocess
 
 import pytest
-import torch.distributed.fsdp
+import torch
 from conftest import SUPPORT, WAIT_SECONDS
 from joined_runs import NAME, Cluster, tensors_in
 from ranks import need_gloo, run_ranks
@@ -14,7 +14,7 @@ from ranks import need_gloo, run_ranks
 pytestmark = [
     pytest.mark.long,
     need_gloo,
-    pytest.mark.skipif(not hasattr(torch.distributed.fsdp, "fully_shard"), reason="this torch has no FSDP2"),
+    pytest.mark.skipif(torch.__version__ < "2.6", reason="this PyTorch has no public FSDP2"),
 ]
 
 STEPS = 12

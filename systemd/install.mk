@@ -23,9 +23,9 @@ is_own := $(if $(DESTDIR),,$(filter-out 0,$(shell id -u))$(and $(HOME),$(filter 
 sysconfdir ?= $(if $(is_own),$(or $(XDG_CONFIG_HOME),$(HOME)/.config),/etc)
 
 units := emad.service emad@.service emad-attach.socket emad-http.socket
-# The README, and all that its pages link to.
+# The README, and all that its pages link to. A copy of the sources, as in a user's container image, may lack .github.
 pages := README.md client/demo/accuracy.png $(wildcard client/docs/* client/examples/*.py client/examples/*.c) \
-	.github/CONTRIBUTING.md daemon/README.md systemd/README.md tests/README.md tests/bench/RESULTS.md \
+	$(wildcard .github/CONTRIBUTING.md) daemon/README.md systemd/README.md tests/README.md tests/bench/RESULTS.md \
 	proto/PROTOCOL.md proto/SCHEDULES.md systemd/jobs/slurm-prolog.sh systemd/jobs/slurm-epilog.sh \
 	systemd/jobs/train.sbatch systemd/jobs/Containerfile systemd/jobs/pod.yaml
 manuals := daemon/emad.8 daemon/emad.conf.5 client/emactl/emactl.1 client/libemad.3 proto/emad-protocol.7

@@ -10,7 +10,7 @@ version=$(sed -n 's/^__version__ = "\(.*\)"$/\1/p' client/python/emad/__init__.p
 tree=build/deb/emad-$version
 rm -rf build/deb
 mkdir -p "$tree"
-cp -a Makefile LICENSE README.md proto daemon client systemd tests "$tree"
+cp -a Makefile LICENSE README.md .github proto daemon client systemd tests "$tree"
 mv "$tree/systemd/debian" "$tree/debian"
 cat >"$tree/debian/changelog" <<-END
 	emad ($version) unstable; urgency=medium

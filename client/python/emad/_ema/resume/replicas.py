@@ -170,7 +170,7 @@ class Follower(Resumer):
             return
         if updates < self._record.count.updates:
             # A lower count makes rank 0 roll the run back, so wait for that. Until then the daemon still serves the
-            # steps that are being discarded, and a read would accept them because their step numbers are high enough.
+            # steps that are being discarded, which a read would mistake for newer versions of the EMA.
             if not self._pusher.is_recovering:
                 self._follow(self._await(lambda note: note.calls >= self._pusher.calls and not note.has_failed))
             self._session.commit_values(pushed_step=0)

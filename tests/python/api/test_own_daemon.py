@@ -230,10 +230,13 @@ def test_emactl_finds_starts_and_stops_the_daemon(home: dict[str, str], emactl: 
     for more in ({}, {"EMAD_STATE_DIR": f"{tmp_path}{STATE}/"}):
         assert json.loads(run("--json", "ping", **more).stdout)["pid"] == started["pid"]
     # Earlier versions named the folder of the sockets after the path with its last slash. Such a daemon is found, too.
-    folder, earlier = sockets_of(f"{tmp_path}{STATE}"), sockets_of(f"{tmp_path}{STATE}/")
-    folder.rename(earlier)
-    assert json.loads(run("--json", "ping", EMAD_STATE_DIR=f"{tmp_path}{STATE}/").stdout)["pid"] == started["pid"]
-    earlier.rename(folder)
+    # A link to this daemon's socket imitates it. If the directory were renamed, the daemon would soon replace its sockets.
+    earlier = sockets_of(f"{tmp_path}/earlier/")
+    earlier.mkdir(0o700)
+    os.link(sockets_of(f"{tmp_path}{STATE}") / "emad.sock", earlier / "emad.sock")
+    found = run("--json", "ping", EMAD_STATE_DIR=f"{tmp_path}/earlier/")
+    shutil.rmtree(earlier)
+    assert json.loads(found.stdout)["pid"] == started["pid"]
     trainer = Trainer(home, "own/net")
     assert trainer.found()["pid"] == started["pid"]
     trainer.end()

@@ -230,7 +230,7 @@ def test_emactl_finds_starts_and_stops_the_daemon(home: dict[str, str], emactl: 
     for more in ({}, {"EMAD_STATE_DIR": f"{tmp_path}{STATE}/"}):
         assert json.loads(run("--json", "ping", **more).stdout)["pid"] == started["pid"]
     # Earlier versions named the folder of the sockets after the path with its last slash. Such a daemon is found, too.
-    # A link to this daemon's socket imitates it. If the directory were renamed, the daemon would soon replace its sockets.
+    # A link to this daemon's socket imitates it. Renaming the directory would make the daemon replace its sockets.
     earlier = sockets_of(f"{tmp_path}/earlier/")
     earlier.mkdir(0o700)
     os.link(sockets_of(f"{tmp_path}{STATE}") / "emad.sock", earlier / "emad.sock")

@@ -3,9 +3,9 @@
  */
 #include "client/connection/error.h"
 #include "client/connection/nodes.h"
-#include "client/files/score_table.h"
-#include "client/files/stored_run.h"
 #include "client/files/text_stream.h"
+#include "client/stored/score_table.h"
+#include "client/stored/stored_run.h"
 
 #include <errno.h>
 #include <stdlib.h>

@@ -56,8 +56,8 @@ $(unit_programs) $(integration_programs) $(bench_programs): %: %.o $(B)/emad.a
 	$(linked)
 # What the fuzz targets need is compiled for them alone, and therefore no more than that.
 parsers := $(proto) $(call objects_of,daemon/core/common/% daemon/core/config/% daemon/core/http/web_% daemon/io/config_file.c \
-	daemon/core/store/undo_note.c $(addprefix client/files/,stored_% join% box.c shard.c json_slice.c score_table.c parts.c \
-	input_file.c posthoc_history.c text_stream.c warnings.c))
+	daemon/core/store/undo_note.c client/join/% client/stored/% \
+	$(addprefix client/files/,json_slice.c input_file.c text_stream.c warnings.c))
 $(fuzz_programs): %: %.o $(parsers)
 	$(linked)
 

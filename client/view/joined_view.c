@@ -4,9 +4,9 @@
 #include "client/view/joined_view.h"
 
 #include "client/files/file_layout.h"
-#include "client/files/join.h"
 #include "client/files/json_slice.h"
-#include "client/files/stored_run.h"
+#include "client/join/join.h"
+#include "client/stored/stored_run.h"
 #include "client/view/node_leases.h"
 
 #include <errno.h>

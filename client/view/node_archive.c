@@ -5,7 +5,7 @@
 
 #include "client/connection/nodes.h"
 #include "client/files/json_slice.h"
-#include "client/files/shard.h"
+#include "client/join/shard.h"
 #include "client/view/remote_view.h"
 
 #include <stdio.h>

@@ -7,7 +7,7 @@
  */
 #pragma once
 
-#include "client/files/shard.h"
+#include "client/join/shard.h"
 #include "client/view/remote_view.h"
 
 struct node_lease {

@@ -6,7 +6,7 @@
  * (c: a checkpoint, k: a kept version, else a snapshot) and its step. Its header follows, and after a newline the
  * manifest without its end. The checksums are computed here, because a fuzzer would never get past them.
  */
-#include "client/files/stored_run.h"
+#include "client/stored/stored_run.h"
 
 #include "proto/format/json_read.h"
 #include "proto/format/safetensors_write.h"

@@ -33,7 +33,7 @@ FOLDERS = {
         "service",
         "",
     ),
-    "client/": ("connection", "memory", "files", "push", "view", "", "emactl", "examples"),
+    "client/": ("connection", "memory", "files", "join", "stored", "sums", "push", "view", "", "emactl", "examples"),
     "client/emactl/": (
         "terminal",
         "requests",
@@ -294,7 +294,11 @@ if __name__ == "__main__":
             {"daemon/core/catalog/planted.c": "void low(void)\n{\n\tstore_submit();\n}\n"},
             {"daemon/core/elsewhere/planted.c": "void planted(void)\n{\n}\n"},
         ),
-        lint.Rule("includes", check_includes, {"daemon/core/model/planted.h": '#include "daemon/core/requests/call.h"\n'}),
+        lint.Rule(
+            "includes", check_includes,
+            {"daemon/core/model/planted.h": '#include "daemon/core/requests/call.h"\n'},
+            {"client/join/planted.h": '#include "client/stored/stored_run.h"\n'},
+        ),
         lint.Rule(
             "package", check_package,
             {PACKAGE + "_device/planted.py": "from .._ranks.boxes import Box\n"},

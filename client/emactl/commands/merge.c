@@ -11,7 +11,7 @@
 #include "client/emactl/terminal/file_progress.h"
 #include "client/emactl/terminal/format_number.h"
 #include "client/emactl/terminal/table.h"
-#include "client/files/merge.h"
+#include "client/sums/merge.h"
 
 #include <errno.h>
 #include <stdio.h>

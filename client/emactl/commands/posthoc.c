@@ -12,8 +12,8 @@
 #include "client/emactl/terminal/file_progress.h"
 #include "client/emactl/terminal/format_number.h"
 #include "client/emactl/terminal/table.h"
-#include "client/files/posthoc_weights.h"
-#include "client/files/sum.h"
+#include "client/sums/posthoc_weights.h"
+#include "client/sums/sum.h"
 #include "proto/util/number.h"
 #include "proto/util/quantity.h"
 

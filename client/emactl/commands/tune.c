@@ -14,9 +14,9 @@
 #include "client/emactl/terminal/format_number.h"
 #include "client/emactl/watch/evaluation.h"
 #include "client/files/output_file.h"
-#include "client/files/posthoc_weights.h"
-#include "client/files/sum.h"
-#include "client/files/tune_search.h"
+#include "client/sums/posthoc_weights.h"
+#include "client/sums/sum.h"
+#include "client/sums/tune_search.h"
 #include "proto/util/number.h"
 
 #include <errno.h>

@@ -7,7 +7,7 @@
 #include "client/connection/error.h"
 #include "client/emactl/files/new_folder.h"
 #include "client/emactl/files/weights_folder.h"
-#include "client/files/merge.h"
+#include "client/sums/merge.h"
 
 #include <dirent.h>
 #include <errno.h>

@@ -4,7 +4,7 @@
 #include "client/emactl/requests/snapshots.h"
 
 #include "client/emactl/requests/ask.h"
-#include "client/files/stored_run.h"
+#include "client/stored/stored_run.h"
 #include "proto/util/name.h"
 
 #include <errno.h>

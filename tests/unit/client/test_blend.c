@@ -2,11 +2,11 @@
  * Sums of files: what they say of themselves, files that are summed, and every allocation of a
  * whole synthesis failing in turn.
  */
-#include "client/files/blend.h"
+#include "client/sums/blend.h"
 
 #include "client/emad.h"
-#include "client/files/blend_metadata.h"
 #include "client/files/output_file.h"
+#include "client/sums/blend_metadata.h"
 #include "tests/directory_remove.h"
 #include "tests/run_suite.h"
 #include "tests/unit/failing_heap.h"

@@ -1,7 +1,7 @@
 /*
  * Joins random splits of random tensors, and compares any range of the result with the tensors that were split.
  */
-#include "client/files/join.h"
+#include "client/join/join.h"
 
 #include "proto/format/safetensors_write.h"
 #include "tests/run_suite.h"

@@ -1,7 +1,7 @@
 /*
  * Checkpoint merging: the weights against the paper's recursion, and what they add up to.
  */
-#include "client/files/merge_weights.h"
+#include "client/sums/merge_weights.h"
 #include "tests/run_suite.h"
 
 #include <check.h>

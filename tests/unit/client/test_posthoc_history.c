@@ -1,7 +1,7 @@
 /*
  * Which histories show that an EMA did not continue with its own values.
  */
-#include "client/files/posthoc_history.h"
+#include "client/stored/posthoc_history.h"
 
 #include "tests/run_suite.h"
 

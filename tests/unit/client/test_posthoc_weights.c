@@ -2,7 +2,7 @@
  * Post-hoc averages: against the reference implementation's coefficients, against what a dense solution of the same
  * equations says, and on averages of random weights whose sums are known.
  */
-#include "client/files/posthoc_weights.h"
+#include "client/sums/posthoc_weights.h"
 
 #include "proto/schedule/schedule.h"
 #include "proto/wire/limits.h"

@@ -4,7 +4,7 @@ The daemons do not communicate, so the reader must find a step that all of them 
 If these differ, it tries the highest, which the lagging daemons should publish soon. If that fails, it tries the
 lowest, which the other daemons may still have.
 
-Only Client.view() uses this module. Other multi-node reads use client/files/join.h, which copies the shards. This
+Only Client.view() uses this module. Other multi-node reads use client/join/join.h, which copies the shards. This
 module maps the shards of local daemons without copying, and fetches only the slices that a sharded evaluator needs.
 """
 

@@ -1,0 +1,172 @@
+/*
+ * Decides which state directories have the run. See stored_run.h.
+ */
+#include "client/stored/stored_run.h"
+
+#include "client/files/input_file.h"
+
+#include <errno.h>
+#include <stdlib.h>
+#include <string.h>
+#include <unistd.h>
+
+bool stored_run_exists(const char *directory, const char *model)
+{
+	struct paths children = {.items = NULL};
+	bool exists = stored_node_exists(directory, model);
+
+	if (!exists)
+		(void)paths_list(&children, directory, NULL);
+	for (uint64_t i = 0; i < children.count && !exists; i++)
+		exists = stored_node_exists(children.items[i], model);
+	paths_finish(&children);
+	return exists;
+}
+
+static int nodes_read(struct stored_run *run, struct reason *reason)
+{
+	struct paths children = {.items = NULL};
+	int code = paths_list(&children, run->directory, reason);
+
+	run->nodes = calloc(children.count + 1, sizeof(*run->nodes));
+	if (!run->nodes)
+		code = -ENOMEM;
+	for (uint64_t i = 0; i <= children.count && code == 0; i++) {
+		const char *path = i < children.count ? children.items[i] : run->directory;
+
+		if (stored_node_exists(path, run->model))
+			code = stored_node_init(&run->nodes[run->node_count++], path, run->model);
+	}
+	paths_finish(&children);
+	return code;
+}
+
+/* Steps say nothing across runs, and a copy changes the times of files. */
+static uint64_t published_us(const struct stored_node *node)
+{
+	return node->head ? node->head->manifest->summary.published_us : 0;
+}
+
+static int node_compare(const void *left, const void *right)
+{
+	const struct stored_node *a = left, *b = right;
+
+	if (a->role != b->role)
+		return a->role > b->role ? -1 : 1;
+	if (!a->head != !b->head)
+		return a->head ? -1 : 1;
+	if (published_us(a) != published_us(b))
+		return published_us(a) > published_us(b) ? -1 : 1;
+	return strcmp(a->path, b->path);
+}
+
+/* The nodes of a DDP job share no id. They are recognized by having had the same parameters at some step. */
+static bool is_replica(struct stored_node *node, struct stored_node *newest)
+{
+	for (uint64_t i = 0; i < node->checkpoints.count; i++) {
+		struct stored_checkpoint *own = &node->checkpoints.items[i];
+
+		for (uint64_t j = 0; j < newest->checkpoints.count; j++) {
+			struct stored_checkpoint *other = &newest->checkpoints.items[j];
+			struct reason ignored;
+
+			if (own->name.step != other->name.step)
+				continue;
+			if (stored_checkpoint_load(own, &ignored) || stored_checkpoint_load(other, &ignored))
+				continue;
+			/* Only the latest common step counts: two runs may have begun alike. */
+			return own->manifest->fingerprint == other->manifest->fingerprint;
+		}
+	}
+	return false;
+}
+
+static enum stored_role role_of(struct stored_node *node, struct stored_node *newest)
+{
+	/* Before the first checkpoint there may be snapshots, and only their marks tell runs apart. */
+	if (node == newest || !newest->head)
+		return ROLE_CURRENT;
+	if (!node->head || node->head->mark.run != newest->head->mark.run)
+		return ROLE_UNRELATED;
+	if (newest->head->mark.run == 0 && newest->head->mark.node_count == 1)
+		return is_replica(node, newest) ? ROLE_CURRENT : ROLE_UNRELATED;
+	return node->head->mark.launch == newest->head->mark.launch ? ROLE_CURRENT : ROLE_FORMER;
+}
+
+static uint64_t first_step_of(const struct stored_node *node)
+{
+	const struct lineage *lineage = node->head ? &node->head->manifest->lineage : NULL;
+
+	return lineage && lineage->count > 0 ? lineage->branches[0].first_step : 0;
+}
+
+int stored_run_open(struct stored_run *run, const char *directory, const char *model, struct reason *reason)
+{
+	int code;
+
+	*run = (struct stored_run){.directory = directory, .model = model, .first_step = UINT64_MAX};
+	if (access(directory, R_OK | X_OK) < 0)
+		return reason_set(reason, -errno, "%s: cannot read the directory: %s", input_file_name(directory),
+				  status_text(-errno));
+	code = nodes_read(run, reason);
+	if (code)
+		return code;
+	if (run->node_count == 0)
+		return reason_set(
+			reason, STATUS_ENOMODEL,
+			"%s has no checkpoint of '%s': name a state directory, or the parent of the nodes' state "
+			"directories. A running job has none before its first checkpoint-interval has passed",
+			input_file_name(directory), model);
+	qsort(run->nodes, run->node_count, sizeof(*run->nodes), node_compare);
+	for (struct stored_node *node = run->nodes; node < run->nodes + run->node_count; node++) {
+		node->role = role_of(node, run->nodes);
+		if (node->role != ROLE_UNRELATED && node->damage)
+			return reason_set(reason, node->damage, "%s. Move that checkpoint away to read an earlier step",
+					  node->damage_reason.text);
+		if (node->role == ROLE_CURRENT && first_step_of(node) < run->first_step)
+			run->first_step = first_step_of(node);
+	}
+	qsort(run->nodes, run->node_count, sizeof(*run->nodes), node_compare);
+	return 0;
+}
+
+void stored_run_close(struct stored_run *run)
+{
+	for (uint32_t i = 0; i < run->node_count; i++)
+		stored_node_finish(&run->nodes[i]);
+	free(run->nodes);
+}
+
+bool stored_run_steps(const struct stored_run *run, const struct stored_node *node, uint64_t *ret_step_max)
+{
+	/* A node that has left does not know which of its steps a resume has abandoned. The current nodes do. */
+	*ret_step_max = node->role == ROLE_CURRENT ? UINT64_MAX : run->first_step;
+	return node->role != ROLE_UNRELATED && *ret_step_max > 0;
+}
+
+bool stored_run_has_nodes(const struct stored_run *run)
+{
+	uint32_t count = 0;
+
+	for (uint32_t i = 0; i < run->node_count; i++)
+		count += run->nodes[i].role != ROLE_UNRELATED;
+	return !run->nodes->head || count >= run->nodes->head->mark.count;
+}
+
+int stored_run_refuse(const struct stored_run *run, const char *cause, struct reason *reason)
+{
+	const char *directory = input_file_name(run->directory);
+
+	for (const struct stored_node *node = run->nodes; node < run->nodes + run->node_count; node++)
+		if (node->damage)
+			return reason_set(reason, node->damage, "%s: %s; %s", directory, cause,
+					  node->damage_reason.text);
+	for (const struct stored_node *node = run->nodes; node < run->nodes + run->node_count; node++)
+		if (node->role == ROLE_UNRELATED && node->head)
+			return reason_set(reason, STATUS_EMANIFEST, "%s: %s; %s has a different run than %s", directory,
+					  cause, input_file_name(node->path), input_file_name(run->nodes->path));
+	return reason_set(reason, STATUS_EMANIFEST,
+			  "%s: %s. Name the parent of all nodes' state directories, including those of nodes that have "
+			  "left the run",
+			  directory, cause);
+}

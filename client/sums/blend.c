@@ -1,0 +1,560 @@
+/*
+ * Adds up safetensors files. See blend.h.
+ *
+ * The tensors are written in the order of the new file. Neighbours that lie one behind the other in every input are one run, so
+ * that ten thousand small tensors cost a handful of reads. A run is worked through in chunks: each input's chunk is read, widened
+ * to double and added with its weight; then the sums are narrowed and written. So memory is three buffers of a chunk, and what
+ * the inputs' headers say is kept only where it differs.
+ */
+#include "client/sums/blend.h"
+
+#include "client/files/file_layout.h"
+#include "client/files/input_file.h"
+#include "client/files/output_file.h"
+#include "client/sums/blend_metadata.h"
+#include "proto/tensor/convert.h"
+#include "proto/tensor/nonfinite.h"
+#include "proto/util/sentence.h"
+
+#include <assert.h>
+#include <errno.h>
+#include <inttypes.h>
+#include <stdlib.h>
+#include <string.h>
+
+enum {
+	CHUNK_ELEMENTS = 512 * 1024, /* 4 MiB of doubles */
+	CHUNK_BYTES = CHUNK_ELEMENTS * 8,
+	WIDE_ELEMENTS = 2048, /* so few that the doubles stay in the first cache between reading and adding */
+};
+
+static const uint64_t ABSENT = UINT64_MAX; /* the offset of a tensor in a shard that does not have it */
+
+struct input {
+	struct input_file source;
+	bool is_open;
+	struct joined_files *joined; /* owned; instead of source, for a snapshot of several nodes */
+	uint64_t data_offset;
+	uint64_t *offsets; /* owned; where each entry of the newest file begins in this one, after data_offset; NULL: as in the newest */
+};
+
+struct blender {
+	const struct blend *blend;
+	const char *path;
+	struct input *inputs;         /* owned; of blend->input_count */
+	struct safetensors *contents; /* owned; of the newest input */
+	struct file_layout *layout;   /* owned */
+	bool *is_copied;              /* owned; for each entry, whether it is copied from the newest input */
+	double *sums;                 /* owned; CHUNK_ELEMENTS */
+	uint8_t *raw, *result;        /* owned; CHUNK_BYTES */
+	uint64_t done_bytes, total_bytes;
+};
+
+/* The tensors first to end-1 of the layout: in every input they lie one behind the other, and all are added up, or all copied. */
+struct run {
+	uint32_t first, end;
+	uint64_t elements;
+	enum dtype from, to;
+	bool is_copied;
+};
+
+/* ---- what the inputs hold ------------------------------------------------------------------------------------- */
+
+static const struct safetensors_entry *entry_of(const struct blender *blender, uint32_t tensor)
+{
+	return &blender->contents->entries[blender->layout->tensors[tensor].index];
+}
+
+/* Where an entry begins in an input, counted from the end of the header. */
+static uint64_t entry_offset(const struct blender *blender, uint32_t input, uint32_t entry)
+{
+	const uint64_t *offsets = blender->inputs[input].offsets;
+
+	return offsets ? offsets[entry] : blender->contents->entries[entry].offset - blender->contents->data_offset;
+}
+
+/* Whether an input takes part in the sum of an entry. */
+static bool is_added(const struct blender *blender, uint32_t input, uint32_t entry)
+{
+	return blender->blend->inputs[input].weight != 0 && entry_offset(blender, input, entry) != ABSENT;
+}
+
+int blend_tensor_check(const char *path, const struct safetensors_entry *wanted, const struct safetensors_entry *found,
+                       struct reason *reason)
+{
+	path = input_file_name(path);
+	if (!found)
+		return reason_set(reason, STATUS_EMANIFEST,
+		                  "%s has no tensor '%.*s': only files with the same tensors can be averaged", path,
+		                  sentence_name_bytes(wanted->name), wanted->name);
+	if (found->dtype == wanted->dtype && found->foreign == wanted->foreign && found->dimension_count == wanted->dimension_count &&
+	    memcmp(found->extents, wanted->extents, wanted->dimension_count * sizeof(*wanted->extents)) == 0)
+		return 0;
+	return reason_set(reason, STATUS_EMANIFEST,
+	                  "%s has '%.*s' as %s %s, not %s %s: only files with the same tensors can be averaged", path,
+	                  sentence_name_bytes(wanted->name), wanted->name, safetensors_dtype_name(found),
+	                  sentence_shape(found->extents, found->dimension_count).text, safetensors_dtype_name(wanted),
+	                  sentence_shape(wanted->extents, wanted->dimension_count).text);
+}
+
+/* Checks that an input has the tensors of the newest input. Keeps where they lie, if that is elsewhere. */
+static int input_compare(struct blender *blender, uint32_t index, const struct safetensors *contents,
+                         struct reason *reason)
+{
+	const struct safetensors *wanted = blender->contents;
+	uint64_t *offsets = calloc((size_t)wanted->entry_count + 1, sizeof(*offsets));
+	bool is_elsewhere = false;
+	int code = offsets ? 0 : -ENOMEM;
+
+	for (uint32_t i = 0; i < wanted->entry_count && code == 0; i++) {
+		const struct safetensors_entry *entry = &wanted->entries[i];
+		const struct safetensors_entry *found = safetensors_find(contents, entry->name);
+
+		if (found || !blender->blend->are_shards)
+			code = blend_tensor_check(blender->blend->inputs[index].path, entry, found, reason);
+		if (code == 0) {
+			offsets[i] = found ? found->offset - contents->data_offset : ABSENT;
+			is_elsewhere |= offsets[i] != entry->offset - wanted->data_offset;
+		}
+	}
+	for (uint32_t i = 0; i < contents->entry_count && code == 0 && contents->entry_count > wanted->entry_count; i++) {
+		const char *name = contents->entries[i].name;
+
+		if (!safetensors_find(wanted, name) && !blender->blend->are_shards)
+			code = reason_set(reason, STATUS_EMANIFEST,
+			                  "%s has a tensor '%.*s', the newest file has none: only files with the same tensors "
+			                  "can be averaged",
+			                  input_file_name(blender->blend->inputs[index].path), sentence_name_bytes(name),
+			                  name);
+	}
+	if (code || !is_elsewhere) {
+		free(offsets);
+		return code;
+	}
+	blender->inputs[index].offsets = offsets;
+	return 0;
+}
+
+/* The shards of all inputs together count for the limit on open files, and inputs of one layout share their plan. */
+static int shards_open(struct blender *blender, uint32_t index, uint32_t open_count, struct safetensors **ret_contents,
+                       struct reason *reason)
+{
+	const struct shard_files *shards = blender->blend->inputs[index].shards;
+	struct input *input = &blender->inputs[index];
+	const int code = joined_files_open(shards, index < open_count / shards->count, NULL, &input->joined, ret_contents, reason);
+
+	if (code == 0 && index > 0 && input[-1].joined)
+		joined_files_share(input->joined, input[-1].joined);
+	return code;
+}
+
+static int input_open(struct blender *blender, uint32_t index, struct reason *reason)
+{
+	const struct blend *blend = blender->blend;
+	const uint32_t open_count = blend->open_count ? blend->open_count : BLEND_OPEN_COUNT;
+	struct input *input = &blender->inputs[index];
+	struct safetensors *contents;
+	int code;
+
+	if (blend->inputs[index].shards && blend->inputs[index].shards->count > 0) {
+		code = shards_open(blender, index, open_count, &contents, reason);
+	} else {
+		code = input_file_open(blend->inputs[index].path, index < open_count, &input->source, reason);
+		input->is_open = code == 0;
+		if (code == 0)
+			code = input_file_header(&input->source, &contents, reason);
+	}
+	if (code)
+		return code;
+	input->data_offset = contents->data_offset;
+	if (index == blend->newest) {
+		blender->contents = contents;
+		return 0;
+	}
+	code = input_compare(blender, index, contents, reason);
+	safetensors_destroy(contents);
+	return code;
+}
+
+static int inputs_open(struct blender *blender, struct reason *reason)
+{
+	/* The newest input comes first, because the others are compared with it. */
+	int code = input_open(blender, blender->blend->newest, reason);
+
+	for (uint32_t i = 0; i < blender->blend->input_count && code == 0; i++) {
+		if (i != blender->blend->newest)
+			code = input_open(blender, i, reason);
+	}
+	return code;
+}
+
+/* ---- which tensors are added up ------------------------------------------------------------------------------- */
+
+static int entry_read(struct blender *blender, uint32_t input, uint32_t entry, uint64_t offset, void *bytes,
+                      size_t byte_count, struct reason *reason)
+{
+	if (blender->inputs[input].joined)
+		return joined_files_read(blender->inputs[input].joined, entry_offset(blender, input, entry) + offset, bytes,
+		                         byte_count, reason);
+	return input_file_read(&blender->inputs[input].source,
+	                       blender->inputs[input].data_offset + entry_offset(blender, input, entry) + offset, bytes,
+	                       byte_count, reason);
+}
+
+/* Whether an entry is the same in the newest input and its twin. Mostly the first kilobytes tell. */
+static int twins_compare(struct blender *blender, uint32_t entry, bool *ret_is_same, struct reason *reason)
+{
+	const uint64_t bytes = blender->contents->entries[entry].bytes;
+	uint64_t done = 0, piece = 4096;
+	int code = 0;
+
+	while (done < bytes && code == 0) {
+		if (piece > bytes - done)
+			piece = bytes - done;
+		code = entry_read(blender, blender->blend->newest, entry, done, blender->raw, piece, reason);
+		if (code == 0)
+			code = entry_read(blender, blender->blend->twin, entry, done, blender->result, piece, reason);
+		if (code == 0 && memcmp(blender->raw, blender->result, piece) != 0) {
+			*ret_is_same = false;
+			return 0;
+		}
+		done += piece;
+		piece = CHUNK_BYTES;
+	}
+	if (code == 0)
+		*ret_is_same = true;
+	return code;
+}
+
+static int entries_sort_out(struct blender *blender, struct reason *reason)
+{
+	int code = 0;
+
+	for (uint32_t i = 0; i < blender->contents->entry_count && code == 0; i++) {
+		const struct safetensors_entry *entry = &blender->contents->entries[i];
+
+		blender->is_copied[i] = !dtype_is_float(entry->dtype);
+		if (blender->is_copied[i])
+			continue;
+		if (blender->blend->twin != UINT32_MAX)
+			code = twins_compare(blender, i, &blender->is_copied[i], reason);
+	}
+	return code;
+}
+
+/* ---- runs ----------------------------------------------------------------------------------------------------- */
+
+/* Whether tensor `next` of the layout begins where the one before it ends, in every input that has either. */
+static bool is_behind(const struct blender *blender, uint32_t next)
+{
+	const uint32_t a = blender->layout->tensors[next - 1].index, b = blender->layout->tensors[next].index;
+	const uint64_t bytes = blender->contents->entries[a].bytes;
+
+	for (uint32_t i = 0; i < blender->blend->input_count; i++) {
+		const uint64_t offset = entry_offset(blender, i, a);
+
+		if (entry_offset(blender, i, b) != (offset == ABSENT ? ABSENT : offset + bytes))
+			return false;
+	}
+	return true;
+}
+
+static struct run run_from(const struct blender *blender, uint32_t first)
+{
+	const struct file_layout_tensor *tensors = blender->layout->tensors;
+	const struct safetensors_entry *entry = entry_of(blender, first);
+	struct run run = {
+		.first = first, .from = entry->dtype, .to = tensors[first].dtype,
+		.is_copied = blender->is_copied[tensors[first].index],
+	};
+	uint32_t i = first;
+
+	do {
+		run.elements += entry_of(blender, i)->bytes / dtype_bytes(run.from);
+		i++;
+	} while (i < blender->layout->tensor_count && entry_of(blender, i)->dtype == run.from &&
+	         blender->is_copied[tensors[i].index] == run.is_copied && is_behind(blender, i));
+	run.end = i;
+	return run;
+}
+
+/* The name of the tensor that has an element of a run, for error sentences. */
+static const char *run_name(const struct blender *blender, const struct run *run, uint64_t element)
+{
+	uint32_t i = run->first;
+
+	for (; i + 1 < run->end; i++) {
+		const uint64_t elements = entry_of(blender, i)->bytes / dtype_bytes(run->from);
+
+		if (element < elements)
+			break;
+		element -= elements;
+	}
+	return entry_of(blender, i)->name;
+}
+
+/* ---- adding up ------------------------------------------------------------------------------------------------ */
+
+static int progress_tell(const struct blender *blender, struct reason *reason)
+{
+	if (blender->blend->progress &&
+	    blender->blend->progress(blender->blend->context, blender->done_bytes, blender->total_bytes))
+		return reason_set(reason, -ECANCELED, "writing %s was stopped after %" PRIu64 " of %" PRIu64 " bytes",
+		                  input_file_name(blender->path), blender->done_bytes, blender->total_bytes);
+	return 0;
+}
+
+static int chunk_read(struct blender *blender, uint32_t input, const struct run *run, uint64_t begin, size_t count,
+                      struct reason *reason)
+{
+	const uint64_t element_bytes = dtype_bytes(run->from);
+	const uint32_t entry = blender->layout->tensors[run->first].index;
+	const uint64_t first = blender->inputs[input].data_offset + entry_offset(blender, input, entry);
+	int code = entry_read(blender, input, entry, begin * element_bytes, blender->raw, count * element_bytes, reason);
+
+	if (code)
+		return code;
+	if (blender->inputs[input].is_open)
+		input_file_prefetch(&blender->inputs[input].source, first + (begin + count) * element_bytes, count * element_bytes);
+	blender->done_bytes += count * element_bytes;
+	return progress_tell(blender, reason);
+}
+
+/* The compiler makes vectors only of a constant count, and of arrays that cannot overlap. */
+static void wide_add(double *restrict sums, double weight, const double *restrict wide)
+{
+	for (size_t i = 0; i < WIDE_ELEMENTS; i++)
+		sums[i] += weight * wide[i];
+}
+
+/* sums += weight * the chunk that was read last. */
+static void chunk_add(struct blender *blender, enum dtype dtype, double weight, size_t count)
+{
+	double wide[WIDE_ELEMENTS] = {0};
+
+	for (size_t done = 0; done < count; done += WIDE_ELEMENTS) {
+		const size_t piece = count - done < WIDE_ELEMENTS ? count - done : WIDE_ELEMENTS;
+
+		convert_elements(dtype, blender->raw + done * dtype_bytes(dtype), DTYPE_F64, wide, piece);
+		wide_add(blender->sums + done, weight, wide); /* nobody reads the sums beyond the piece */
+	}
+}
+
+/* Finds why a sum is not finite: a file with such a value, or a dtype that is too narrow. */
+static int chunk_blame(struct blender *blender, const struct run *run, uint64_t begin, size_t count,
+                       struct reason *reason)
+{
+	const struct blend *blend = blender->blend;
+	const char *name;
+	uint64_t at;
+
+	for (uint32_t i = 0; i < blend->input_count; i++) {
+		int code;
+
+		if (!is_added(blender, i, blender->layout->tensors[run->first].index))
+			continue;
+		code = entry_read(blender, i, blender->layout->tensors[run->first].index, begin * dtype_bytes(run->from),
+		                  blender->raw, count * dtype_bytes(run->from), reason);
+		if (code)
+			return code;
+		at = nonfinite_find(run->from, blender->raw, count);
+		if (at == count)
+			continue;
+		name = run_name(blender, run, begin + at);
+		return reason_set(reason, STATUS_ECORRUPT,
+		                  "%s: tensor '%.*s' holds NaN or infinity, so it cannot be averaged: omit "
+		                  "the file",
+		                  input_file_name(blend->inputs[i].path), sentence_name_bytes(name), name);
+	}
+	at = nonfinite_find(run->to, blender->result, count);
+	name = run_name(blender, run, begin + (at < count ? at : 0));
+	return reason_set(reason, STATUS_ELIMIT, "a sum in tensor '%.*s' is too large for %s: choose a wider dtype",
+	                  sentence_name_bytes(name), name, dtype_name(run->to));
+}
+
+/* Whether the sums are infinite just where all of several inputs are, as in an attention mask. */
+static int chunk_is_mask(struct blender *blender, const struct run *run, uint64_t begin, size_t count, bool *ret_is_mask,
+                         struct reason *reason)
+{
+	const uint32_t entry = blender->layout->tensors[run->first].index;
+	const uint64_t element_bytes = dtype_bytes(run->from);
+	struct nonfinite sums = {0};
+	bool is_mask;
+
+	nonfinite_add(&sums, run->to, blender->result, count);
+	is_mask = sums.nan_count == 0 && blender->blend->input_count > 1;
+	for (uint32_t i = 0; i < blender->blend->input_count && is_mask; i++) {
+		int code;
+
+		if (!is_added(blender, i, entry))
+			continue;
+		code = entry_read(blender, i, entry, begin * element_bytes, blender->raw, count * element_bytes, reason);
+		if (code)
+			return code;
+		is_mask = nonfinite_count(run->from, blender->raw, count) == sums.infinite_count;
+	}
+	*ret_is_mask = is_mask;
+	return 0;
+}
+
+static int chunk_sum(struct blender *blender, const struct run *run, uint64_t begin, size_t count,
+                     struct reason *reason)
+{
+	const struct blend *blend = blender->blend;
+	bool is_mask = false;
+	int code;
+
+	memset(blender->sums, 0, (count + WIDE_ELEMENTS - 1) / WIDE_ELEMENTS * WIDE_ELEMENTS * sizeof(*blender->sums));
+	for (uint32_t i = 0; i < blend->input_count; i++) {
+		if (!is_added(blender, i, blender->layout->tensors[run->first].index))
+			continue;
+		code = chunk_read(blender, i, run, begin, count, reason);
+		if (code)
+			return code;
+		chunk_add(blender, run->from, blend->inputs[i].weight, count);
+	}
+	/* F8_E4M3 clips values that are too large instead of making them infinite. That counts as well. */
+	if (convert_elements(DTYPE_F64, blender->sums, run->to, blender->result, count) > 0)
+		return chunk_blame(blender, run, begin, count, reason);
+	if (nonfinite_count(run->to, blender->result, count) == 0)
+		return 0;
+	code = chunk_is_mask(blender, run, begin, count, &is_mask, reason);
+	return code || is_mask ? code : chunk_blame(blender, run, begin, count, reason);
+}
+
+static int chunk_copy(struct blender *blender, const struct run *run, uint64_t begin, size_t count,
+                      struct reason *reason)
+{
+	int code = chunk_read(blender, blender->blend->newest, run, begin, count, reason);
+
+	if (code)
+		return code;
+	convert_elements(run->from, blender->raw, run->to, blender->result, count);
+	return 0;
+}
+
+static int run_write(struct blender *blender, const struct output_file *target, const struct run *run,
+                     struct reason *reason)
+{
+	for (uint64_t begin = 0; begin < run->elements; begin += CHUNK_ELEMENTS) {
+		const uint64_t left = run->elements - begin;
+		const size_t count = left < CHUNK_ELEMENTS ? (size_t)left : CHUNK_ELEMENTS;
+		int code;
+
+		code = run->is_copied ? chunk_copy(blender, run, begin, count, reason)
+		                      : chunk_sum(blender, run, begin, count, reason);
+		if (code == 0)
+			code = output_file_write(target, blender->result, count * dtype_bytes(run->to), reason);
+		if (code)
+			return code;
+		if (count == CHUNK_ELEMENTS)
+			output_file_start_writeback(target);
+	}
+	return 0;
+}
+
+/* ---- the whole file ------------------------------------------------------------------------------------------- */
+
+static void total_count(struct blender *blender)
+{
+	for (uint32_t i = 0; i < blender->contents->entry_count; i++) {
+		uint32_t read_count = 0;
+
+		for (uint32_t input = 0; input < blender->blend->input_count; input++)
+			read_count += is_added(blender, input, i);
+		blender->total_bytes += blender->contents->entries[i].bytes * (blender->is_copied[i] ? 1 : read_count);
+	}
+}
+
+static int blender_prepare(struct blender *blender, struct reason *reason)
+{
+	const struct blend *blend = blender->blend;
+	struct safetensors_metadata *metadata = NULL;
+	uint32_t metadata_count;
+	int code;
+
+	blender->inputs = calloc(blend->input_count, sizeof(*blender->inputs));
+	blender->sums = malloc(CHUNK_ELEMENTS * sizeof(*blender->sums));
+	blender->raw = malloc(CHUNK_BYTES);
+	blender->result = malloc(CHUNK_BYTES);
+	if (!blender->inputs || !blender->sums || !blender->raw || !blender->result)
+		return -ENOMEM;
+	code = inputs_open(blender, reason);
+	if (code)
+		return code;
+	blender->is_copied = calloc((size_t)blender->contents->entry_count + 1, sizeof(*blender->is_copied));
+	if (!blender->is_copied)
+		return -ENOMEM;
+	code = entries_sort_out(blender, reason);
+	if (code == 0)
+		code = blend_metadata_create(blender->contents, blend->metadata, blend->metadata_count, &metadata, &metadata_count);
+	if (code == 0)
+		code = file_layout_create_with(blender->contents, blend->dtype, NULL, metadata, metadata_count, &blender->layout, reason);
+	free(metadata);
+	if (code == 0)
+		total_count(blender);
+	return code;
+}
+
+static void blender_finish(struct blender *blender)
+{
+	for (uint32_t i = 0; blender->inputs && i < blender->blend->input_count; i++) {
+		if (blender->inputs[i].is_open)
+			input_file_close(&blender->inputs[i].source);
+		joined_files_close(blender->inputs[i].joined);
+		free(blender->inputs[i].offsets);
+	}
+	free(blender->inputs);
+	safetensors_destroy(blender->contents);
+	file_layout_destroy(blender->layout);
+	free(blender->is_copied);
+	free(blender->sums);
+	free(blender->raw);
+	free(blender->result);
+}
+
+static int target_fill(struct blender *blender, struct output_file *target, struct reason *reason)
+{
+	/* The first call comes before there is a file. After it a program can stop the work on an interrupt, and the file is removed. */
+	int code = progress_tell(blender, reason);
+
+	if (code == 0)
+		code = output_file_begin(target, reason);
+	if (code)
+		return code;
+	code = output_file_write(target, blender->layout->header, blender->layout->header_bytes, reason);
+	for (uint32_t i = 0; i < blender->layout->tensor_count && code == 0;) {
+		const struct run run = run_from(blender, i);
+
+		code = run_write(blender, target, &run, reason);
+		i = run.end;
+	}
+	if (code == 0)
+		code = output_file_sync(target, reason);
+	if (code == 0)
+		code = output_file_commit(target, reason);
+	if (code)
+		output_file_abandon(target);
+	return code;
+}
+
+int blend_write(const struct blend *blend, const char *path, uint64_t *ret_file_bytes, struct reason *reason)
+{
+	struct blender blender = {.blend = blend, .path = path};
+	struct output_file target;
+	int code;
+
+	assert(blend->newest < blend->input_count);
+	assert(blend->dtype == DTYPE_COUNT || dtype_is_float(blend->dtype));
+	code = output_file_open(path, &target, reason);
+	if (code)
+		return code;
+	code = blender_prepare(&blender, reason);
+	if (code == 0)
+		code = target_fill(&blender, &target, reason);
+	if (code == 0 && ret_file_bytes)
+		*ret_file_bytes = blender.layout->file_bytes;
+	blender_finish(&blender);
+	output_file_close(&target);
+	return code;
+}

@@ -1,0 +1,267 @@
+/*
+ * emad_merge: adds up checkpoints with the weights that a decay of the learning rate would have given them.
+ */
+#include "client/sums/merge.h"
+
+#include "client/connection/error.h"
+#include "client/sums/merge_quantized.h"
+#include "client/sums/merge_weights.h"
+#include "client/sums/sum.h"
+
+#include <errno.h>
+#include <math.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <strings.h>
+
+enum { SCHEDULE_BYTES = 64 };
+
+static bool is_every_step_known(const struct parts *parts)
+{
+	for (uint32_t i = 0; i < parts->count; i++) {
+		if (!parts->items[i].has_step)
+			return false;
+	}
+	return true;
+}
+
+static size_t digits_count(const char *text)
+{
+	return strspn(text, "0123456789");
+}
+
+/* Whether a number in a path is whole. A measured one, as in "loss=0.43" or "lr=1e-3", tells no order. */
+static bool is_whole(const char *path, const char *at, size_t digits)
+{
+	const char *behind = at + digits;
+
+	if (*behind && strchr(".eE", *behind) && digits_count(behind + 1) > 0)
+		return false;
+	return at - path < 2 || !strchr(".eE", at[-1]) || digits_count(at - 2) == 0;
+}
+
+/* Whether a number in a path follows the word "step": "step=800", "global_step800". */
+static bool is_step(const char *path, const char *at)
+{
+	const char *end = at > path && strchr("=-_. ", at[-1]) ? at - 1 : at;
+
+	return end - path >= 4 && strncasecmp(end - 4, "step", 4) == 0;
+}
+
+/*
+ * Orders paths by their whole numbers: "step-800" comes before "step-1000". Steps count first, then the numbers from left to
+ * right. *ret_is_alike: the paths differ in numbers alone.
+ */
+static int paths_compare(const char *a, const char *b, bool *ret_is_alike)
+{
+	const char *path = a;
+	int order = 0;
+	bool is_by_step = false;
+
+	while (*a && *b) {
+		size_t a_digits = digits_count(a), b_digits = digits_count(b);
+		const char *begin = a;
+		bool counts;
+		int found;
+
+		if (a_digits == 0 || b_digits == 0) {
+			if (*a++ != *b++)
+				break;
+			continue;
+		}
+		counts = is_whole(path, a, a_digits);
+		for (; a_digits > 1 && *a == '0'; a_digits--)
+			a++;
+		for (; b_digits > 1 && *b == '0'; b_digits--)
+			b++;
+		found = a_digits != b_digits ? (a_digits > b_digits) - (a_digits < b_digits) : memcmp(a, b, a_digits);
+		if (counts && found != 0 && (order == 0 || (!is_by_step && is_step(path, begin)))) {
+			order = found;
+			is_by_step = is_step(path, begin);
+		}
+		a += a_digits;
+		b += b_digits;
+	}
+	*ret_is_alike = !*a && !*b;
+	return order;
+}
+
+/* Whether the paths tell the order: they differ in numbers, and in nothing else. */
+static bool is_numbered(const struct parts *parts)
+{
+	bool is_alike = true, differs = false;
+
+	for (uint32_t i = 1; i < parts->count && is_alike; i++)
+		differs |= paths_compare(parts->items[0].path, parts->items[i].path, &is_alike) != 0;
+	return is_alike && differs;
+}
+
+bool merge_is_ordered(const struct emad_sum *sum)
+{
+	bool is_ordered = true;
+
+	for (size_t i = 1; i < sum->part_count && is_ordered; i++) {
+		bool is_alike;
+
+		is_ordered = paths_compare(sum->parts[i - 1].path, sum->parts[i].path, &is_alike) != 0 && is_alike;
+	}
+	return is_ordered || sum->is_by_step;
+}
+
+/* Checkpoints of the same step stay in the order in which they were given. */
+static int by_step(const void *left, const void *right)
+{
+	const struct part *a = left, *b = right;
+
+	if (a->step != b->step)
+		return a->step < b->step ? -1 : 1;
+	return (a->given > b->given) - (a->given < b->given);
+}
+
+static int by_path(const void *left, const void *right)
+{
+	const struct part *a = left, *b = right;
+	bool is_alike;
+	const int order = paths_compare(a->path, b->path, &is_alike);
+
+	return order != 0 ? order : (a->given > b->given) - (a->given < b->given);
+}
+
+/*
+ * Sorts the checkpoints, oldest first, by their steps or the numbers in their paths. Returns whether the files have steps, or
+ * were given in another order.
+ */
+static bool parts_sort(struct parts *parts)
+{
+	const bool has_steps = is_every_step_known(parts);
+	bool was_sorted = true;
+
+	if (!has_steps && !is_numbered(parts))
+		return false;
+	for (uint32_t i = 0; i < parts->count; i++)
+		parts->items[i].given = i;
+	qsort(parts->items, parts->count, sizeof(*parts->items), has_steps ? by_step : by_path);
+	for (uint32_t i = 0; i < parts->count; i++)
+		was_sorted = was_sorted && parts->items[i].given == i;
+	return has_steps || !was_sorted;
+}
+
+static int parts_weigh(struct parts *parts, enum merge_shape shape)
+{
+	double *weights = calloc(parts->count, sizeof(*weights));
+
+	if (!weights)
+		return -ENOMEM;
+	merge_coefficients(shape, parts->count, weights);
+	for (uint32_t i = 0; i < parts->count; i++)
+		parts->items[i].weight = weights[i];
+	free(weights);
+	return 0;
+}
+
+static int shape_read(const struct emad_merge_options *options, enum merge_shape *ret_shape, struct reason *reason)
+{
+	const char *shape = options->shape ? options->shape : merge_shape_name(MERGE_LINEAR);
+
+	if (merge_shape_parse(shape, ret_shape))
+		return 0;
+	return reason_set(reason, STATUS_EARGUMENT, "the shape '%.40s' is not one of linear, minus-sqrt, uniform", shape);
+}
+
+static int options_check(const char *const *paths, size_t path_count, const struct emad_merge_options *options,
+                         struct reason *reason)
+{
+	const struct sum_request request = {
+		.profile = options->profile ? options->profile : "merged", .dtype = options->dtype,
+	};
+	enum merge_shape shape;
+	int code;
+
+	if (!paths || path_count == 0)
+		return reason_set(reason, STATUS_EARGUMENT, "there are no files; name the checkpoints, oldest first");
+	for (size_t i = 0; i < path_count; i++) {
+		if (!paths[i])
+			return reason_set(reason, STATUS_EARGUMENT, "path %zu is NULL", i + 1);
+	}
+	code = shape_read(options, &shape, reason);
+	return code ? code : sum_request_check(&request, reason);
+}
+
+int merge_parts(struct parts *parts, struct merge_output output, const struct emad_merge_options *options,
+                struct emad_sum **ret_sum, struct reason *reason)
+{
+	const bool is_by_step = parts_sort(parts);
+	char schedule[SCHEDULE_BYTES];
+	const struct sum_request request = {
+		.parts = parts, .newest = parts->count - 1, .twin = UINT32_MAX, .schedule = schedule,
+		.profile = options->profile ? options->profile : "merged", .dtype = options->dtype,
+		.error = (double)NAN, .open_files_max = options->open_files_max, .progress = options->progress,
+		.context = options->context, .write = output.write,
+	};
+	enum merge_shape shape;
+	int code = shape_read(options, &shape, reason);
+
+	if (code)
+		return code;
+	code = parts_weigh(parts, shape);
+	snprintf(schedule, sizeof(schedule), "merge:shape=%s,n=%u", merge_shape_name(shape), parts->count);
+	if (code == 0)
+		code = sum_make(&request, output.path, ret_sum, reason);
+	if (code == 0 && ret_sum)
+		(*ret_sum)->is_by_step = is_by_step;
+	return code;
+}
+
+int merge_write(const struct blend *blend, const char *path, uint64_t *ret_file_bytes, struct reason *reason)
+{
+	const int code = merge_quantized_check(blend, reason);
+
+	return code ? code : blend_write(blend, path, ret_file_bytes, reason);
+}
+
+int emad_merge(const char *const *paths, size_t path_count, const char *output,
+               const struct emad_merge_options *options, struct emad_sum **ret_sum)
+{
+	static const struct emad_merge_options DEFAULTS;
+	struct reason reason = {.text = ""};
+	struct parts parts = {0};
+	int code;
+
+	if (!options)
+		options = &DEFAULTS;
+	code = options_check(paths, path_count, options, &reason);
+	for (size_t i = 0; i < path_count && code == 0; i++)
+		code = parts_add(&parts, paths[i], &reason);
+	if (code == 0)
+		code = merge_parts(&parts, (struct merge_output){output, merge_write}, options, ret_sum, &reason);
+	parts_finish(&parts);
+	return error_report(code, &reason);
+}
+
+int emad_merge_plan(const char *const *paths, const uint64_t *steps, size_t path_count, const char *shape,
+                    struct emad_sum **ret_sum)
+{
+	const struct emad_merge_options options = {.shape = shape};
+	struct reason reason = {.text = ""};
+	struct parts parts = {0};
+	int code = options_check(paths, path_count, &options, &reason);
+
+	if (code == 0) {
+		parts.items = calloc(path_count, sizeof(*parts.items));
+		code = parts.items ? 0 : -ENOMEM;
+	}
+	for (uint32_t i = 0; i < path_count && code == 0; i++) {
+		parts.items[parts.count++] = (struct part){
+			.path = strdup(paths[i]), .has_step = steps != NULL, .step = steps ? steps[i] : 0, .given = i,
+		};
+		code = parts.items[i].path ? 0 : -ENOMEM;
+	}
+	/* Several checkpoints may be of one epoch. The numbers in their paths then decide. */
+	if (code == 0 && steps && is_numbered(&parts))
+		qsort(parts.items, parts.count, sizeof(*parts.items), by_path);
+	if (code == 0)
+		code = merge_parts(&parts, (struct merge_output){0}, &options, ret_sum, &reason);
+	parts_finish(&parts);
+	return error_report(code, &reason);
+}

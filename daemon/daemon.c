@@ -31,6 +31,7 @@
 #include "daemon/host.h"
 #include "daemon/http_server.h"
 #include "daemon/io/descriptors.h"
+#include "daemon/io/log_file.h"
 #include "daemon/io/memory/memory.h"
 #include "daemon/io/process.h"
 #include "daemon/loop.h"
@@ -54,6 +55,7 @@ static void facts_init(struct daemon *daemon)
 	daemon->facts = (struct service_facts){
 		.agent = "emad " EMAD_VERSION,
 		.runtime_dir = daemon->runtime.path,
+		.log = systemd_has_journal() ? "journal" : log_file_find(daemon->log_path) ? daemon->log_path : "standard error",
 		.state_dir = daemon->state_dir,
 		.segments_dir = daemon->segments_dir,
 		.http_listen = daemon->http_listen,

@@ -71,6 +71,7 @@ struct daemon {
 	struct network_files *network; /* owned; the core borrows from it */
 	char state_dir[CONFIG_PATH_BYTES_MAX];
 	char former_state_dir[PATH_MAX];
+	char log_path[PATH_MAX];
 	struct state_directory state; /* belongs to the files threads once they run */
 	char holder[CLAIMS_HOLDER_BYTES]; /* this daemon in claims; "": no other can use the state directory */
 	struct mount_watch {

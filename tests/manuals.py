@@ -122,12 +122,12 @@ def option_items(text):
 
 
 def help_parts(text):
-    """A command's help by its parts: usage, text, options, examples, exit codes."""
+    """A command's help by its parts: usage, text, examples, options, description, exit codes."""
     usage, rest = text.split("\n", 1)
     parts = {"usage": usage.removeprefix("usage: ")}
     title = "text"
     for line in rest.split("\n"):
-        if re.fullmatch(r"(common )?options:|examples:|exit codes.*:|commands:|environment:|options, before.*:", line):
+        if re.fullmatch(r"((common )?options.*|examples|description|exit codes.*|commands|environment):", line):
             title = line.rstrip(":")
             continue
         parts[title] = parts.get(title, "") + line + "\n"
@@ -157,7 +157,7 @@ def emactl_commands():
     for name in command_names():
         parts = help_parts(printed("emactl", name, "--help"))
         lines += [f".Ss {argument(parts['usage'].removeprefix('emactl ').removesuffix(' [OPTIONS]'))}"]
-        lines += flowing(parts["text"])
+        lines += flowing(parts["description"])
         if "options" in parts:
             lines += option_items(parts["options"])
         lines += [".Pp", "Examples:", *literal(parts["examples"].strip("\n").split("\n"))]

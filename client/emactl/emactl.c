@@ -12,6 +12,7 @@
 #include "client/emactl/terminal/work_progress.h"
 #include "proto/util/nearest.h"
 
+#include <ctype.h>
 #include <fcntl.h>
 #include <signal.h>
 #include <stdio.h>
@@ -36,7 +37,7 @@ static const struct {
 };
 #undef X
 
-enum { COMMAND_COUNT = sizeof(commands) / sizeof(commands[0]), HELP_INDENT = 26, COMMAND_INDENT = 36 };
+enum { COMMAND_COUNT = sizeof(commands) / sizeof(commands[0]), HELP_INDENT = 26, COMMAND_INDENT = 36, NAME_INDENT = 14 };
 
 /* People wait for an answer, but not long for a daemon that is not there. --timeout sets both. */
 enum { CONNECT_MS = 2000 };
@@ -78,7 +79,7 @@ static void help_options(const struct command_option *options)
 	}
 }
 
-static void help_all(void)
+static void help_commands(bool shows_arguments)
 {
 	char text[64];
 
@@ -87,10 +88,15 @@ static void help_all(void)
 	for (size_t i = 0; i < sizeof(GROUPS) / sizeof(GROUPS[0]); i++) {
 		printf(" %s\n", GROUPS[i].title); /* no blank line: scripts read the commands up to the first one */
 		for (const struct command *const *command = GROUPS[i].commands; *command; command++) {
-			snprintf(text, sizeof(text), "  %s %s", (*command)->name, (*command)->arguments);
-			help_row(text, COMMAND_INDENT, (*command)->summary);
+			snprintf(text, sizeof(text), "  %s %s", (*command)->name, shows_arguments ? (*command)->arguments : "");
+			help_row(text, shows_arguments ? COMMAND_INDENT : NAME_INDENT, (*command)->summary);
 		}
 	}
+}
+
+static void help_all(void)
+{
+	help_commands(true);
 	printf("\n'emactl COMMAND --help' explains a command.\n\noptions, before or after the command:\n");
 	help_options(COMMON_OPTIONS);
 	printf("\nenvironment:\n"
@@ -106,14 +112,15 @@ static void help_command(const struct command *command)
 {
 	const char *space = *command->arguments ? " " : "";
 
-	printf("usage: emactl %s%s%s [OPTIONS]\n\n%s", command->name, space, command->arguments, command->text);
+	printf("usage: emactl %s%s%s [OPTIONS]\n\n", command->name, space, command->arguments);
+	printf("%c%s.\n\nexamples:\n%s", toupper(command->summary[0]), command->summary + 1, command->examples);
 	if (command->options) {
 		printf("\noptions:\n");
 		help_options(command->options);
 	}
 	printf("\ncommon options:\n");
 	help_options(COMMON_OPTIONS);
-	printf("\nexamples:\n%s\nexit codes:\n%s", command->examples, command->exits);
+	printf("\ndescription:\n%s\nexit codes:\n%s", command->text, command->exits);
 }
 
 static const struct command *command_find(const char *name)
@@ -203,8 +210,13 @@ static int emactl_run(struct emactl *emactl, int argc, char **argv)
 		return status;
 	if (emactl->is_version_asked)
 		return version_print(emactl);
-	if (first == argc && (emactl->is_help_asked || !emactl->is_json)) {
+	if (first == argc && emactl->is_help_asked) {
 		help_all();
+		return EX_OK;
+	}
+	if (first == argc && !emactl->is_json) {
+		help_commands(false);
+		printf("\n'emactl COMMAND --help' explains a command; 'emactl --help' lists the options.\n");
 		return EX_OK;
 	}
 	if (first == argc)

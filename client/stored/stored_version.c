@@ -354,6 +354,21 @@ static int run_search(struct stored_run *run, const struct stored_request *reque
 	return code;
 }
 
+/* Whether `name`, which has the form MODEL@STEP, means a version of this run, and is not the name of another run. */
+static bool names_version(const struct stored_run *run, const char *name, uint64_t step)
+{
+	struct stored_run namesake;
+	int code;
+
+	if (run_keeps(run, step))
+		return true;
+	if (step_before(run, step + 1) != step)
+		return false;
+	code = stored_run_open(&namesake, run->directory, name, NULL);
+	stored_run_close(&namesake);
+	return code == STATUS_ENOMODEL;
+}
+
 int stored_version_find(const char *directory, const struct stored_request *request, struct stored_version *ret_version,
 			struct warnings *warnings, struct reason *reason)
 {
@@ -368,7 +383,8 @@ int stored_version_find(const char *directory, const struct stored_request *requ
 	/* A run may have a name that only looks like that of a kept version. */
 	if (step != NO_STEP && at[1 + strspn(at + 1, "0123456789")] == '\0') {
 		(void)snprintf(name, sizeof(name), "%.*s", (int)(at - request->model), request->model);
-		is_kept = stored_run_open(&run, directory, name, NULL) == 0 && run_keeps(&run, step);
+		is_kept =
+			stored_run_open(&run, directory, name, NULL) == 0 && names_version(&run, request->model, step);
 		if (is_kept)
 			code = run_search(&run, &kept, ret_version, warnings, reason);
 		stored_run_close(&run);

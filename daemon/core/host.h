@@ -89,6 +89,7 @@ struct process_facts {
 struct service_facts {
 	const char *agent; /* "emad " and its version */
 	const char *runtime_dir;
+	const char *log; /* where the log goes: a file's path, "journal" or "standard error"; NULL: not known */
 	const char *state_dir; /* NULL or "": nothing is kept on disk */
 	const char *segments_dir; /* where segments are files, whose size cannot be sealed; NULL or "": they are sealed */
 	const char *http_listen;  /* where HTTP is served in fact, with blanks between the addresses and paths */

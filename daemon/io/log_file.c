@@ -5,12 +5,20 @@
 
 #include <fcntl.h>
 #include <stdio.h>
+#include <stdlib.h>
 #include <sys/stat.h>
 #include <unistd.h>
 
 #include "proto/system/user_directory.h"
 
 enum { BYTES_MAX = 4 * 1024 * 1024, PATH_BYTES = RUNTIME_DIR_BYTES + 16 };
+
+bool log_file_find(char ret_path[PATH_MAX])
+{
+	struct stat status;
+
+	return fstat(STDERR_FILENO, &status) == 0 && S_ISREG(status.st_mode) && realpath("/proc/self/fd/2", ret_path);
+}
 
 bool log_file_is_current(const char *runtime_dir)
 {

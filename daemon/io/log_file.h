@@ -3,7 +3,11 @@
  */
 #pragma once
 
+#include <limits.h>
 #include <stdbool.h>
+
+/* Finds the file to which standard error is redirected, by a client or anybody else. False: it is not a file. */
+bool log_file_find(char ret_path[PATH_MAX]);
 
 /* Whether standard error is that file. */
 bool log_file_is_current(const char *runtime_dir);

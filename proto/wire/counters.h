@@ -25,13 +25,13 @@
 	X(pushes_loss, "pushes refused because of their loss")                                                        \
 	X(pushes_jump, "pushes refused because a tensor's norm jumped")                                            \
 	X(pushes_coalesced, "pushes that were superseded by a newer one because the daemon lagged")                       \
-	X(calls_skipped, "calls of the schedules for which no push came: the next one stood for them too")        \
-	X(tensors_skipped, "tensors that kept their old average because their values were not finite")                \
+	X(calls_skipped, "updates without a push, for which the next push has counted")                           \
+	X(tensors_skipped, "tensors that were skipped because their values were not finite")                          \
 	X(rewinds, "times that a model was rolled back to an older step")                                                 \
 	X(versions_published, "versions published")                                                                   \
-	X(snapshots_written, "averages written to disk")                                                              \
-	X(snapshots_failed, "averages that could not be written to disk")                                             \
-	X(snapshots_skipped, "averages not written to disk because an earlier one was still being written")           \
+	X(snapshots_written, "snapshots written to disk")                                                             \
+	X(snapshots_failed, "snapshots that could not be written")                                                    \
+	X(snapshots_skipped, "snapshots skipped because an earlier one was still being written")                      \
 	X(checkpoints_written, "checkpoints written to disk")                                                         \
 	X(checkpoints_failed, "checkpoints that could not be written to disk")                                        \
 	X(checkpoints_bad, "checkpoints on disk that were damaged and quarantined")                                     \
@@ -46,10 +46,10 @@
 	X(http_requests, "requests by HTTP")                                                                          \
 	X(http_failed, "requests by HTTP answered with an error")                                                     \
 	X(http_timeouts, "HTTP connections closed because their request did not come")                                \
-	X(downloads_begun, "downloads of averages begun, ranges of them too")                                         \
+	X(downloads_begun, "downloads begun, including range requests")                                               \
 	X(downloads_ended, "downloads that ended, in whatever way")                                                   \
 	X(downloads_cut, "downloads cut off because updates needed their memory")                                     \
-	X(download_bytes, "bytes of averages sent by HTTP")                                                           \
+	X(download_bytes, "bytes of EMAs sent by HTTP")                                                               \
 	X(apply_us, "microseconds spent in updates")                                                                  \
 	X(apply_bytes, "bytes of weights averaged, as pushed")
 

@@ -10,6 +10,7 @@
 
 #include <inttypes.h>
 #include <stdio.h>
+#include <unistd.h>
 
 #define DAEMON_EXITS                                                                                                  \
 	"  69  the daemon cannot be reached\n"                                                                        \
@@ -57,7 +58,7 @@ const struct command COMMAND_PING = {
 	.examples = "  emactl ping\n"
 		    "  emactl ping --quiet || echo 'emad is unreachable'\n"
 		    "  emactl ping --timeout 60        # wait until it is there\n"
-		    "  emactl --socket tcp://node7:7777 ping --json\n",
+		    "  emactl --socket tcp://node7:7475 ping --json\n",
 	.exits = "  0   the daemon answered\n" DAEMON_EXITS,
 	.run = ping_run,
 };
@@ -80,14 +81,14 @@ static const struct field STATUS_FACTS[] = {
 	{"models in memory", "models", FIELD_INTEGER, TABLE_PLAIN},
 	{"memory", "memory_bytes", FIELD_BYTES, TABLE_PLAIN},
 	{"memory limit", "memory_bytes_max", FIELD_BYTES, TABLE_PLAIN},
+	{"log", "log", FIELD_TEXT, TABLE_PLAIN},
+	/* The last rows are printed only if the limit on open files allows less than the daemon's settings. */
+	{"open files limit", "open_files_max", FIELD_INTEGER, TABLE_BAD},
+	{"segments limit", "segments_max", FIELD_INTEGER, TABLE_PLAIN},
+	{"connections limit", "connections_max", FIELD_INTEGER, TABLE_PLAIN},
 };
 
-/* Printed if the limit on open files allows less than the daemon's settings. */
-static const struct field OPEN_FILES_FACTS[] = {
-	{"open files limit", "open_files_max", FIELD_INTEGER, TABLE_BAD},
-	{"which allows segments", "segments_max", FIELD_INTEGER, TABLE_PLAIN},
-	{"and connections", "connections_max", FIELD_INTEGER, TABLE_PLAIN},
-};
+enum { STATUS_FACT_COUNT = sizeof(STATUS_FACTS) / sizeof(STATUS_FACTS[0]), OPEN_FILES_FACT_COUNT = 3 };
 
 static const struct field CHECKPOINT_FACTS[] = {
 	{"last checkpoint", "written_us", FIELD_AGE_US, TABLE_PLAIN},
@@ -152,6 +153,7 @@ static int checkpoint_print(const json_t *checkpoint, bool is_colour)
 static int counters_print(const json_t *counters, bool is_colour)
 {
 	static const struct table_column COLUMNS[] = {{"COUNTER", false}, {"VALUE", true}};
+	const bool hides_zeros = isatty(STDOUT_FILENO);
 	struct table *table;
 	const char *name;
 	json_t *value;
@@ -162,6 +164,8 @@ static int counters_print(const json_t *counters, bool is_colour)
 	table = table_create(COLUMNS, 2);
 	json_object_foreach((json_t *)counters, name, value)
 	{
+		if (hides_zeros && json_number_value(value) == 0)
+			continue;
 		table_cell(table, TABLE_PLAIN, "%s", name);
 		if (json_is_integer(value))
 			table_cell(table, TABLE_PLAIN, "%" JSON_INTEGER_FORMAT, json_integer_value(value));
@@ -175,18 +179,17 @@ static int counters_print(const json_t *counters, bool is_colour)
 	return code;
 }
 
-static int status_print(const struct emactl *emactl, const json_t *answer)
+static int status_print(const struct emactl *emactl, json_t *answer)
 {
-	const json_t *limits = json_object_get(answer, "limits");
+	json_t *limits = json_object_get(answer, "limits");
+	const bool lacks_files = json_is_integer(json_object_get(limits, "open_files_max"));
 	int code;
 
 	if (emactl->is_json)
-		return output_answer(emactl, json_incref((json_t *)answer));
-	code = fields_print_object(answer, STATUS_FACTS, sizeof(STATUS_FACTS) / sizeof(STATUS_FACTS[0]),
+		return output_answer(emactl, json_incref(answer));
+	json_object_update_missing(answer, limits);
+	code = fields_print_object(answer, STATUS_FACTS, STATUS_FACT_COUNT - (lacks_files ? 0 : OPEN_FILES_FACT_COUNT),
 	                           emactl->is_colour, stdout);
-	if (!code && json_is_integer(json_object_get(limits, "open_files_max")))
-		code = fields_print_object(limits, OPEN_FILES_FACTS, sizeof(OPEN_FILES_FACTS) / sizeof(OPEN_FILES_FACTS[0]),
-		                           emactl->is_colour, stdout);
 	if (!code && json_is_string(json_object_get(answer, "state_dir_error")))
 		code = fields_print_object(answer, UNREAD_FACTS, sizeof(UNREAD_FACTS) / sizeof(UNREAD_FACTS[0]),
 		                           emactl->is_colour, stdout);
@@ -231,10 +234,11 @@ const struct command COMMAND_STATUS = {
 	.arguments = "",
 	.summary = "show the daemon's state and counters",
 	.text = "Shows who the daemon is, what it uses of its limits, and its counters since it started. With --quiet it\n"
-		"omits the counters. A '-' stands for a value that the daemon does not send.\n"
+		"omits the counters, and on a terminal those that are 0. A '-' is a value that the daemon does not send.\n"
 		"\nMemory is the sum that 'emactl list' shows for all models, and room for one push of each\n"
 		"disconnected trainer.\n"
 		"\nJSON: the daemon's answer as one object: agent, pid, instance, uptime_ms, runtime_dir, state_dir,\n"
+		"log (a file's path, journal, or standard error),\n"
 		"segments_dir, http_listen, workers, kernel, connections, waiting, models (in memory), memory_bytes,\n"
 		"work_bytes (how far allocations and disk jobs under way are), stores_infinite_buffers,\n"
 		"memory_bytes_max, counters; users, whose models these are: uid (null: none), owner_token (a token that\n"

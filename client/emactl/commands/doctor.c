@@ -14,7 +14,6 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
-#include <unistd.h>
 
 static const char *const VERDICTS[] = {[DOCTOR_OK] = "ok", [DOCTOR_WARN] = "warn", [DOCTOR_FAIL] = "fail"};
 
@@ -46,7 +45,7 @@ static int daemon_ask(const struct emactl *emactl, struct doctor_facts *facts)
 	struct emad_client *client;
 	struct emad_daemon daemon;
 	json_error_t complaint;
-	const char *state_dir, *volatile_in;
+	const char *state_dir, *volatile_in, *log;
 	json_t *answer = NULL;
 	const json_t *user;
 	char *json = NULL;
@@ -72,6 +71,8 @@ static int daemon_ask(const struct emactl *emactl, struct doctor_facts *facts)
 	facts->memory_bytes_max = number_of(answer, "memory_bytes_max");
 	state_dir = json_string_value(json_object_get(answer, "state_dir"));
 	snprintf(facts->state_dir, sizeof(facts->state_dir), "%s", state_dir ? state_dir : "");
+	log = json_string_value(json_object_get(answer, "log"));
+	snprintf(facts->log, sizeof(facts->log), "%s", log ? log : "");
 	volatile_in = json_string_value(json_object_get(answer, "state_dir_volatile"));
 	snprintf(facts->state_volatile, sizeof(facts->state_volatile), "%s", volatile_in ? volatile_in : "");
 	json_array_foreach(json_object_get(answer, "users"), i, user)
@@ -125,13 +126,6 @@ static void print_text(const struct emactl *emactl, const struct doctor_findings
 	}
 }
 
-/* Whether systemd is set up to run the daemon for everybody, even if that has failed. */
-static bool system_daemon_is_meant(void)
-{
-	return access("/run/systemd/system", F_OK) == 0 &&
-	       access("/etc/systemd/system/multi-user.target.wants/emad.service", F_OK) == 0;
-}
-
 static int doctor_run(struct emactl *emactl)
 {
 	struct doctor_findings findings;
@@ -142,7 +136,7 @@ static int doctor_run(struct emactl *emactl)
 
 	snprintf(facts.library, sizeof(facts.library), "%s", emad_version());
 	snprintf(facts.nng, sizeof(facts.nng), "%s", link_nng_version());
-	facts.is_own = !daemon_url_named(emactl->url) && !system_daemon_comes() && !system_daemon_is_meant();
+	facts.is_own = user_daemons_are_default(emactl);
 	facts.connect_code = daemon_ask(emactl, &facts);
 	/* The sockets are looked for only now, because asking the user's own daemon has started it. Unless it runs, it has none. */
 	if (!facts.is_own || !facts.connect_code)
@@ -178,6 +172,7 @@ const struct command COMMAND_DOCTOR = {
 		"trouble (warn) or does (fail), and prints the command that fixes it:\n"
 		"  daemon           it answers; the per-user daemon is started if it has EMAs\n"
 		"  version          the daemon, this tool and its library have the same one\n"
+		"  log              where the daemon writes its log\n"
 		"  socket           this user may connect to it\n"
 		"  attach socket    the same for the one beside it, which hands out the shared memory\n"
 		"  your daemons     those on this node, if batch jobs have their own\n"

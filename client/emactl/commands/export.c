@@ -25,10 +25,11 @@
 #include <stdio.h>
 #include <string.h>
 
-enum { EXPORT_OUTPUT, EXPORT_MIN_STEP, EXPORT_DTYPE, EXPORT_LIKE, EXPORT_PART, EXPORT_BEST, EXPORT_RUN, EXPORT_FROM };
+enum { EXPORT_OUTPUT, EXPORT_STEP, EXPORT_MIN_STEP, EXPORT_DTYPE, EXPORT_LIKE, EXPORT_PART, EXPORT_BEST, EXPORT_RUN, EXPORT_FROM };
 
 static const struct command_option EXPORT_OPTIONS[] = {
 	[EXPORT_OUTPUT] = {"output", 'o', "FILE", "the file to write; replaced if it exists (required)"},
+	[EXPORT_STEP] = {"step", 'S', "STEP", "the version of this step instead of the newest; same as MODEL@STEP"},
 	[EXPORT_MIN_STEP] = {"min-step", 'm', "STEP", "wait (within --timeout) for this step or a later one"},
 	[EXPORT_DTYPE] = {"dtype", 'd', "DTYPE", "convert to f64, f32, f16, bf16, f8_e4m3 or f8_e5m2"},
 	[EXPORT_LIKE] = {"like", 'L', "BASE", "write a directory like this Hugging Face model instead of a file"},
@@ -273,14 +274,38 @@ static int stored_choose(const struct emactl *emactl, struct emad_client *client
 	return 0;
 }
 
+/* Parses --step or --min-step. `ret_step` is set only by --step. */
+static int steps_parse(const struct emactl *emactl, struct wanted *wanted, uint64_t *ret_step)
+{
+	const char *step = emactl->values[EXPORT_STEP], *min_step = emactl->values[EXPORT_MIN_STEP];
+	const uint64_t range[2] = {0, UINT64_MAX};
+
+	if (step && (min_step || emactl->values[EXPORT_BEST]))
+		return output_error(emactl, EMAD_EARGUMENT, "--step cannot be combined with --min-step or --best");
+	if (step)
+		return arguments_number(emactl, "--step", step, range, ret_step);
+	return min_step ? arguments_number(emactl, "--min-step", min_step, range, &wanted->options.min_step) : 0;
+}
+
+/* Daemons and state directories serve the version of a step as MODEL@STEP. */
+static int step_choose(const struct emactl *emactl, struct wanted *wanted, uint64_t step)
+{
+	const size_t used = strlen(wanted->model), room = sizeof(wanted->model) - used;
+
+	if ((size_t)snprintf(wanted->model + used, room, "@%" PRIu64, step) >= room)
+		return output_error(emactl, EMAD_ENAME, "the name is too long for --step: MODEL@STEP may have at most %d bytes",
+		                    MODEL_NAME_BYTES_MAX);
+	return 0;
+}
+
 static int export_run(struct emactl *emactl)
 {
-	const char *path = emactl->values[EXPORT_OUTPUT], *min_step_text = emactl->values[EXPORT_MIN_STEP];
-	const char *dtype_text = emactl->values[EXPORT_DTYPE];
+	const char *path = emactl->values[EXPORT_OUTPUT], *dtype_text = emactl->values[EXPORT_DTYPE];
 	const char *first = emactl->arguments[0], *second = emactl->argument_count > 1 ? emactl->arguments[1] : NULL;
 	struct wanted wanted = {.profile = NULL};
 	struct emad_client *client;
 	int status = 0, code = 0;
+	uint64_t step = 0;
 	struct best best;
 
 	if (!path || !*path)
@@ -294,9 +319,8 @@ static int export_run(struct emactl *emactl)
 		                    "export writes its file atomically, so it cannot write to standard output");
 	if (!emactl->values[EXPORT_LIKE])
 		status = torch_file_check(emactl, path);
-	if (!status && min_step_text)
-		status = arguments_number(emactl, "--min-step", min_step_text, (const uint64_t[2]){0, UINT64_MAX},
-		                          &wanted.options.min_step);
+	if (!status)
+		status = steps_parse(emactl, &wanted, &step);
 	if (!status && dtype_text)
 		code = emad_dtype_parse(dtype_text, &wanted.options.dtype);
 	if (code)
@@ -316,9 +340,11 @@ static int export_run(struct emactl *emactl)
 		wanted.profile = second;
 	if (!status)
 		status = stored_choose(emactl, client, &wanted, &best);
+	if (!status && emactl->values[EXPORT_STEP])
+		status = step_choose(emactl, &wanted, step);
 	if (!status)
 		status = whole_check(emactl, client, &wanted);
-	if (!status && !emactl->values[EXPORT_BEST])
+	if (!status && !emactl->values[EXPORT_BEST] && !emactl->values[EXPORT_STEP])
 		missed_ask(emactl, client, &wanted);
 	if (!status)
 		status = emactl->values[EXPORT_LIKE] ? folder_copy(emactl, client, &wanted) : export_copy(emactl, client, &wanted);
@@ -350,6 +376,7 @@ const struct command COMMAND_EXPORT = {
 		"BASE lacks, such as a new head, is named in a warning. The directory of another model is refused.\n"
 		"A head in a file of its own, such as value_head.safetensors, gets the EMA too. If it is in a file\n"
 		"of torch.save, or in a directory below BASE, the export fails.\n"
+		"\n--step STEP writes the version of exactly that step. 'emactl history' lists the steps that are kept.\n"
 		"\n--best SCORE writes the version that evaluations found best ('emactl scores'). If you name no profile, it\n"
 		"writes the one that earned the score, and prints its name. That may be 'raw', the weights without an EMA.\n"
 		"\n--run RUN writes the last version of an archived run, or with --best its best one. The run stays\n"
@@ -358,11 +385,13 @@ const struct command COMMAND_EXPORT = {
 		"--run then takes the ids of the first. After the job, --from DIR reads the checkpoints in a state\n"
 		"directory, or in those of all nodes if DIR is their parent, and changes nothing there. If a node lags, you\n"
 		"get the newest step that all have, with a warning. A missing, damaged or foreign shard is refused.\n"
+		"'EMAD_STATE_DIR=DIR emactl list' shows the names in one state directory.\n"
 		"\nJSON: one object: model, profile (null: the first one), file, dtype (null as kept), version,\n"
 		"step, updates, decay, published_us (since 1970), tensors, file_bytes, elapsed_us, overflows (values\n"
 		"that were too large), overflow_tensor (the first with one, or null), like, warnings.\n",
 	.options = EXPORT_OPTIONS,
 	.examples = "  emactl export run42/net -o net-ema.safetensors\n"
+		    "  emactl export run42/net --step 1000 -o step-1000.safetensors\n"
 		    "  emactl export run42/net slow -o slow.safetensors --min-step 100000 --timeout 3600\n"
 		    "  emactl export run42/net -o half.safetensors --dtype bf16\n"
 		    "  emactl export run42/net --best accuracy -o best.safetensors\n"

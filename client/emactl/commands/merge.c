@@ -213,7 +213,7 @@ const struct command COMMAND_MERGE = {
 	.arguments = "FILE...",
 	.argument_count_min = 1,
 	.argument_count_max = FILE_COUNT_MAX,
-	.summary = "merge checkpoints as if the learning rate had decayed",
+	.summary = "average checkpoints",
 	.text = "Merges the checkpoints of a run with a constant learning rate, as if the learning rate had decayed over\n"
 		"them. FILEs are safetensors files or PyTorch's checkpoints with the same tensors. If all files say of\n"
 		"which step they are, or if their names differ only in numbers, emactl sorts them by that: step-800 comes\n"

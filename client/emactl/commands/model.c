@@ -115,6 +115,9 @@ static int list_run(struct emactl *emactl)
 	int status;
 
 	user_daemons_former_note(emactl);
+	if (user_daemons_never_ran(emactl))
+		return output_error(emactl, EMAD_EAWAY, "no runs yet: your training script starts a daemon when it creates an EMA. "
+		                    "For runs that are kept elsewhere, set EMAD_STATE_DIR or EMAD_SOCKET");
 	status = ask_json(emactl, emad_list_json, &answer);
 	if (status)
 		return status;
@@ -156,6 +159,7 @@ const struct command COMMAND_LIST = {
 		"has lost or skipped), missed_step (the newest step that was refused, lost or skipped; null: none),\n"
 		"final_step (the step at which training has finished, if that was not due for a push; else null).\n",
 	.examples = "  emactl list\n"
+		    "  EMAD_STATE_DIR=~/run42 emactl list    # another state directory\n"
 		    "  emactl list --quiet | while read -r m; do emactl export \"$m\" -o \"${m##*/}\"; done\n"
 		    "  emactl list --json | jq -r 'select(.refused > 0).model'\n",
 	.exits = "  0   done, also when there are no models\n" ANSWER_EXITS,

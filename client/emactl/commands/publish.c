@@ -41,7 +41,7 @@ static const struct command_option PUBLISH_OPTIONS[] = {
 	[PUBLISH_KEEP] = {"keep", 'k', "N", "keep the newest N, and those that they need; 0: all (default: 10)"},
 	[PUBLISH_WHOLE] = {"whole-every", 'w', "N", "write one of N versions as a complete one (default: 10, or 1 if an engine needs it)"},
 	[PUBLISH_CHECKSUM] = {"checksum", 0, "NAME", "xxh3-128 (SGLang, the default) or adler32 (ModelExpress)"},
-	[PUBLISH_NOTIFY] = {"notify", 'N', "URL", "notify an engine of each; may be given several times, see above", true},
+	[PUBLISH_NOTIFY] = {"notify", 'N', "URL", "notify an engine of each; may be given several times, see below", true},
 	[PUBLISH_TIMEOUT] = {"notify-timeout", 0, "SECONDS", "how long an engine may take to load a version (default: 600, and 60 for each GB)"},
 	[PUBLISH_TOKEN] = {"token-file", 0, "FILE", "has the key that engines ask for"},
 	{0},

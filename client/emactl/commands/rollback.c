@@ -406,6 +406,9 @@ static int rollback_run(struct emactl *emactl)
 	status = rollback_ask(emactl, client, step, &back);
 	if (!status)
 		rollback_print(emactl, &back);
+	if (!status && !is_aside && back.step < step && step < back.step_before)
+		output_note(emactl, "step %" PRIu64 " is neither in memory nor a checkpoint. Best versions and snapshots are not "
+		            "candidates for a rollback", step);
 	emad_client_close(client);
 	return status;
 }
@@ -420,6 +423,7 @@ const struct command COMMAND_ROLLBACK = {
 		"one before it, from memory or from disk. 'emactl history' lists them. The daemon compares the checksums\n"
 		"of a checkpoint first. If one is damaged, the daemon quarantines it and takes the one before. Until the\n"
 		"older version is in place, readers see the current EMA, and training waits.\n"
+		"\nVersions that are kept only for a score are not candidates; 'emactl export --step' reads those.\n"
 		"\nAfterwards:\n"
 		"  - The version has a new number and is the newest of all.\n"
 		"  - Pushes that waited to be averaged are dropped (their pushes say 'incomplete').\n"

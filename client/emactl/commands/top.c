@@ -168,7 +168,7 @@ static size_t help_lines(struct terminal_line *lines, char texts[][128])
 	static const struct {
 		const char *key, *text;
 	} KEYS[] = {
-		{"q", "ends"},          {"? h", "this page, and back"},       {"up down", "moves, also page up and page down"},
+		{"q", "quits"},          {"? h", "this page, and back"},       {"up down", "moves, also page up and page down"},
 		{"/", "filters by name; an empty one shows all"}, {"R", "reverses the order"},
 	};
 	static const struct {
@@ -440,13 +440,14 @@ const struct command COMMAND_TOP = {
 	.text = "Shows all models in memory in a table, and updates it every second. Press q to leave, ? for a list of\n"
 		"keys. With --once or --json, or without a terminal, it samples twice, --interval apart, prints the table\n"
 		"once and exits.\n"
-		"  S           R running: versions arrive        I idle: none for ten seconds\n"
+		"  S           R running: versions arrive        I idle: none for ten seconds, or no trainer\n"
 		"              W waits for a rank that is missing\n"
 		"              L lagging: every stage of a rank is full, its trainer has to wait\n"
 		"              N new: no push has been applied yet\n"
 		"              E error: a push was rejected in the last ten seconds, values of the EMA are not\n"
 		"                finite, or a checkpoint or snapshot could not be written\n"
-		"  STEP        the trainer's step in the newest version, and how many steps a second\n"
+		"  STEP        the trainer's step in the newest version, and how many steps a second; without a\n"
+		"              trainer, a terminal shows the STATE of 'emactl list' in place of that rate\n"
 		"  LAG         pushes that were accepted and are not averaged yet\n"
 		"  DECAY       of the first profile's last update, and its DRIFT: how far the weights were from it\n"
 		"  READERS     readers that have a version open; in a pipe V/READ, with the versions in memory first\n"

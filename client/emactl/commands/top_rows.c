@@ -3,6 +3,7 @@
  */
 #include "client/emactl/commands/top_rows.h"
 
+#include "client/emactl/commands/list_terminal.h"
 #include "client/emactl/terminal/format_number.h"
 
 #include <errno.h>
@@ -143,6 +144,9 @@ static enum top_state state_judge(const struct top_row *row, const json_t *show,
 		return TOP_LAGGING;
 	if (row->version == 0)
 		return TOP_NEW;
+	/* The last version of a trainer that has just finished or died is still recent. */
+	if (json_is_integer(json_object_get(show, "ranks_attached")) && attached == 0 && row->lag == 0)
+		return TOP_IDLE;
 	return has_moved || now_us < row->published_us + RECENT_US ? TOP_RUNNING : TOP_IDLE;
 }
 
@@ -204,6 +208,7 @@ static void row_take(struct top_row *row, const json_t *show, const struct top_r
 		row->rate = before->has_rate ? before->rate + RATE_SHARE * (rate - before->rate) : rate;
 		row->has_rate = true;
 	}
+	row->run_state = list_state_text(show);
 	row->state = state_judge(row, show, has_moved, now_us);
 }
 
@@ -327,7 +332,9 @@ static void row_cells(struct table *table, const struct top_row *row, uint64_t n
 		table_cell(table, TABLE_PLAIN, "%" PRIu64, row->step);
 	else
 		table_cell(table, TABLE_PLAIN, "-");
-	if (row->has_rate)
+	if (is_terminal && strcmp(row->run_state, "training") != 0)
+		table_cell(table, TABLE_PLAIN, "%s", row->run_state);
+	else if (row->has_rate)
 		table_cell(table, TABLE_PLAIN, "%.*f", row->rate < 100 ? 1 : 0, row->rate);
 	else
 		table_cell(table, TABLE_PLAIN, "-");

@@ -17,8 +17,8 @@
 	X(WAITING, 'W', "a rank is missing: the others wait for it")                                                  \
 	X(LAGGING, 'L', "every stage of a rank is full: the daemon is slower than its trainer")                       \
 	X(NEW, 'N', "no push has been applied yet")                                                               \
-	X(RUNNING, 'R', "versions come")                                                                              \
-	X(IDLE, 'I', "no version for ten seconds")
+	X(RUNNING, 'R', "the EMA is updated")                                                                         \
+	X(IDLE, 'I', "no trainer is connected, or there was no update for ten seconds")
 
 enum top_state {
 #define X(name, letter, text) TOP_##name,
@@ -49,6 +49,7 @@ enum top_key {
 struct top_row {
 	char model[MODEL_NAME_BYTES_MAX + 1];
 	enum top_state state;
+	const char *run_state; /* static; the STATE of `emactl list` */
 	bool has_step, has_rate, has_facts, has_checkpoint;
 	uint64_t step, version, lag, refused, readers, versions, memory_bytes;
 	double rate; /* steps a second */

@@ -34,7 +34,7 @@ enum { PATH_BYTES = 4096, RUN_FAILED = 1 };
 
 static const struct command_option WATCH_OPTIONS[] = {
 	[WATCH_EVERY] = {"every", 'e', "STEPS", "take the first version at or after each multiple of STEPS (default: 1)"},
-	[WATCH_EXEC] = {"exec", 'x', "COMMAND", "run this for each, with the EMA in a file; see above"},
+	[WATCH_EXEC] = {"exec", 'x', "COMMAND", "run this for each, with the EMA in a file; see below"},
 	[WATCH_DIR] = {"dir", 'C', "DIR", "where to write the files (default: .)"},
 	[WATCH_KEEP] = {"keep", 'k', "N", "keep the newest N files; 0: all (default: 1)"},
 	[WATCH_UNTIL] = {"until-step", 'u', "STEP", "exit after a version of this step or later, or once training has finished there"},

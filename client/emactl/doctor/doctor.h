@@ -10,7 +10,7 @@
 #include <stddef.h>
 #include <stdint.h>
 
-enum { DOCTOR_PLACE_COUNT_MAX = 16, DOCTOR_FINDING_COUNT_MAX = 29 + DOCTOR_PLACE_COUNT_MAX, DOCTOR_PATH_BYTES_MAX = 256 };
+enum { DOCTOR_PLACE_COUNT_MAX = 16, DOCTOR_FINDING_COUNT_MAX = 30 + DOCTOR_PLACE_COUNT_MAX, DOCTOR_PATH_BYTES_MAX = 256 };
 
 /* Stands for a number that is not known. */
 #define DOCTOR_UNKNOWN UINT64_MAX
@@ -46,6 +46,7 @@ struct doctor_facts {
 	char connect_sentence[512]; /* why there is no connection */
 	uint64_t pid, round_trip_us, memory_bytes, memory_bytes_max, worker_count;
 	char state_dir[DOCTOR_PATH_BYTES_MAX]; /* empty: the daemon does not say */
+	char log[DOCTOR_PATH_BYTES_MAX]; /* a path, "journal" or "standard error"; empty: the daemon does not say */
 	char state_volatile[16]; /* "tmpfs" or "container": the state directory is deleted with that; empty: it persists */
 	char former_state_dir[DOCTOR_PATH_BYTES_MAX]; /* has runs from before state-dir= was set or changed; empty: none */
 	char token_owner[64]; /* a token that has models and stands for no user; empty: none */

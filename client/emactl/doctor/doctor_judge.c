@@ -350,6 +350,9 @@ void doctor_judge(const struct doctor_facts *facts, struct doctor_findings *ret_
 	judge_daemon(facts, ret_findings);
 	if (facts->connect_code == 0)
 		judge_version(facts, ret_findings);
+	if (facts->log[0])
+		doctor_find(ret_findings, "log", DOCTOR_OK, "%s%s", facts->log,
+		            strcmp(facts->log, "journal") == 0 ? ": read it with 'journalctl -t emad'" : "");
 	if (facts->socket_path[0]) {
 		judge_socket(facts, "socket", facts->socket_path, facts->socket_error, ret_findings);
 		judge_socket(facts, "attach socket", facts->attach_path, facts->attach_error, ret_findings);

@@ -4,9 +4,11 @@
 #include "client/emactl/requests/user_daemons.h"
 
 #include <stdio.h>
+#include <unistd.h>
 
 #include "client/connection/neighbours.h"
 #include "client/connection/own_daemon.h"
+#include "client/connection/state_directory.h"
 #include "proto/system/user_settings.h"
 
 static int row_add(void *rows, const struct neighbour *neighbour)
@@ -44,6 +46,30 @@ void user_daemons_describe(const struct emactl *emactl, char *text, size_t capac
 	if (!has_job)
 		text[0] = '\0';
 	json_decref(rows);
+}
+
+/* Whether systemd is set up to run the daemon for everybody, even if that has failed. */
+static bool system_daemon_is_meant(void)
+{
+	return access("/run/systemd/system", F_OK) == 0 &&
+	       access("/etc/systemd/system/multi-user.target.wants/emad.service", F_OK) == 0;
+}
+
+bool user_daemons_are_default(const struct emactl *emactl)
+{
+	return !daemon_url_named(emactl->url) && !system_daemon_comes() && !system_daemon_is_meant();
+}
+
+bool user_daemons_never_ran(const struct emactl *emactl)
+{
+	char former[PATH_MAX];
+	struct own_daemon own;
+
+	/* With --timeout the user waits for a daemon that is about to start. */
+	if (emactl->is_timeout_given || !user_daemons_are_default(emactl) || own_daemon_find(&own, NULL) != 0)
+		return false;
+	return access(own.runtime_dir, F_OK) != 0 && state_directory_exists(&own, NULL) == 0 &&
+	       !user_state_dir_former(own.state_dir, former);
 }
 
 bool user_daemons_former_find(const struct emactl *emactl, char ret_dir[PATH_MAX])

@@ -20,3 +20,9 @@ bool user_daemons_former_find(const struct emactl *emactl, char ret_dir[PATH_MAX
 
 /* Prints a note if there is one. */
 void user_daemons_former_note(const struct emactl *emactl);
+
+/* Whether commands go to a per-user daemon: the user names no daemon, and the host has no system daemon. */
+bool user_daemons_are_default(const struct emactl *emactl);
+
+/* Whether commands go to a per-user daemon that has never run, so that there is nothing to connect to. */
+bool user_daemons_never_ran(const struct emactl *emactl);

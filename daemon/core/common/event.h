@@ -19,12 +19,12 @@ enum event_severity {
  */
 #define EVENT_KINDS(X)                                                                                                 \
 	X(STARTED, "11696c93ec3c4ebd988adeb7665f2b68", "requests are answered from now on")                            \
-	X(STOPPING, "fd914515c58f4d009bc1aea98b579e50", "told to end: new work is refused")                            \
+	X(STOPPING, "fd914515c58f4d009bc1aea98b579e50", "the daemon is shutting down")                                 \
 	X(MODEL_REGISTERED, "86f8190985db44ec839addf3e5814fac", "a rank of a trainer has registered a model")          \
-	X(MODEL_REMOVED, "08eb5f7f4f934951b19adaaa20ef1938", "a model and all its averages are gone")                  \
+	X(MODEL_REMOVED, "08eb5f7f4f934951b19adaaa20ef1938", "a model was removed or replaced")                        \
 	X(MODEL_RESUMED, "ec4c2fcab231f90cb307c787c6e31eb8", "a model has resumed after a restart")             \
-	X(SNAPSHOT_REFUSED, "81bdfccf117e4bbe86351c69aa5a4d6e", "a step is not in the average, or only in part")       \
-	X(SNAPSHOT_LEFT, "8e92b591b5894d76b967ac090d043f8b", "at the end an accepted step is in no average yet")               \
+	X(SNAPSHOT_REFUSED, "81bdfccf117e4bbe86351c69aa5a4d6e", "a step was skipped, wholly or in part")               \
+	X(SNAPSHOT_LEFT, "8e92b591b5894d76b967ac090d043f8b", "a step was still queued at shutdown")                            \
 	X(VIEWS_REVOKED, "9c7a014d00ff429c9753a66ff2493b5f", "readers held updates up for longer than they may")       \
 	X(CONFIGURATION_RELOADED, "3a44d9a5057547a1b4ab51d86cd7a996", "settings were reloaded, with the result")
 

@@ -139,6 +139,7 @@ char *report_status(const struct service *service, const struct instant *now)
 	report_put(whole, root, "instance", report_number(service->instance));
 	report_put(whole, root, "uptime_ms", report_number(now->monotonic_ms - service->facts.started_ms));
 	report_put(whole, root, "runtime_dir", json_text_string("%s", service->facts.runtime_dir));
+	report_put(whole, root, "log", service->facts.log ? json_text_string("%s", service->facts.log) : json_null());
 	report_put(whole, root, "state_dir", json_text_string("%s", service->facts.state_dir ? service->facts.state_dir : ""));
 	report_put(whole, root, "state_dir_volatile",
 	           service->facts.state_dir_volatile ? json_string(service->facts.state_dir_volatile) : json_null());

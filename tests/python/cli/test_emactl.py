@@ -100,14 +100,18 @@ def test_help_of_a_command_teaches_it(run, command):
     result = run(command, "--help")
     assert (result.returncode, result.stderr) == (0, "")
     assert result.stdout.startswith(f"usage: emactl {command}")
-    for part in ("common options:", "examples:", "exit codes:", "JSON:", f"  emactl {command}"):
-        assert part in result.stdout
+    parts = ("examples:", f"  emactl {command}", "common options:", "description:", "JSON:", "exit codes:")
+    assert sorted(parts, key=result.stdout.index) == list(parts)
+    assert result.stdout.splitlines()[4] == "examples:"
     assert max(map(len, result.stdout.splitlines())) <= 110
     assert run("help", command).stdout == run("--help", command).stdout == result.stdout
 
 
 def test_emactl_without_a_command_prints_its_commands(run):
-    assert (run().returncode, run().stdout) == (0, run("--help").stdout)
+    result = run()
+    assert result.returncode == 0 and set(re.findall(r"^  ([a-z]+) ", result.stdout, re.M)) >= set(COMMANDS)
+    assert "exit codes" not in result.stdout and "--json" not in result.stdout
+    assert max(map(len, result.stdout.splitlines())) <= 80
     assert "a command is missing" in error_of(run("--json"))["message"]
 
 
@@ -126,7 +130,7 @@ def test_one_grammar_for_all_commands(run):
     for command in COMMANDS:
         own, shared = run(command, "--help").stdout.split("common options:")
         own = re.findall(r"^  (?:-(\w), |    )--([a-z][\w-]*)", own.partition("\noptions:")[2], re.M)
-        shared = re.findall(r"^  (?:-(\w), |    )--([a-z][\w-]*)", shared.partition("examples:")[0], re.M)
+        shared = re.findall(r"^  (?:-(\w), |    )--([a-z][\w-]*)", shared.partition("description:")[0], re.M)
         assert {name for _, name in shared} == common and not common & {name for _, name in own}
         used = [letter for letter, _ in own + shared if letter]
         assert len(used) == len(set(used)), (command, used)
@@ -453,7 +457,7 @@ def test_the_environment_names_the_daemon(run, daemon):
 
 DOCTOR_CHECKS = {
     "daemon", "version", "socket", "attach socket", "memory", "workers", "memory limit", "control group", "open files", "state directory",
-    "file system", "locked memory", "huge pages", "kernel", "clock", "NNG",
+    "file system", "locked memory", "huge pages", "kernel", "clock", "NNG", "log",
 }
 
 

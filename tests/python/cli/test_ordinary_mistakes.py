@@ -3,7 +3,9 @@
 import contextlib
 import json
 import logging
+import os
 import re
+import subprocess
 
 import emad
 import emad.torch
@@ -11,6 +13,7 @@ import numpy as np
 import pytest
 import torch
 from conftest import on_terminal
+from safetensors.numpy import load_file
 from test_shared_state import until
 
 WEIGHTS = {"w": np.ones(4, np.float32)}
@@ -186,3 +189,53 @@ def test_all_parts_have_the_package_s_version(client, run):
     assert emad.version() == emad.__version__
     assert client.status()["agent"] == f"emad {emad.__version__}"
     assert emad.__version__ in run("--version").stdout
+
+
+def test_export_takes_the_step_of_a_checkpoint_or_a_best_version(client, daemon, run, name, tmp_path):
+    with client.trainer(name, WEIGHTS, profiles={"raw": "raw"}) as trainer:
+        for step in (1, 2, 3):
+            trainer.push(step, {"w": WEIGHTS["w"] * step}, wait=True)
+            if step == 1:
+                assert run("checkpoint", name, "--keep").returncode == 0
+            if step == 2:
+                with client.view(name) as view:
+                    view.score(accuracy=0.5)
+    client.checkpoint(name)
+    file = tmp_path / "out.safetensors"
+
+    def check(*options):
+        for step in (1, 2, 3):
+            done = run("export", f"{name}:raw", "--step", step, *options, "-o", file)
+            assert done.returncode == 0, done.stderr
+            assert load_file(file)["w"][0] == step
+        assert run("export", name, "--step", 9, *options, "-o", file).returncode == 66
+
+    check()
+    check("--from", daemon.directory / "state")
+    assert run("export", name, "--step", 1, "--best", "accuracy", "-o", file).returncode == 64
+    finish(client, name, resume="never")
+    client.checkpoint(name)
+    check("--run", client.history(name)["archived"][0]["id"])
+
+
+def test_top_does_not_call_an_interrupted_run_running(own_daemon, emactl):
+    with emad.Client(own_daemon.url) as client:
+        with contextlib.suppress(KeyboardInterrupt), client.trainer("failed", WEIGHTS) as trainer:
+            trainer.push(1, WEIGHTS, wait=True)
+            raise KeyboardInterrupt
+        until(lambda: not client.show("failed")["ranks_attached"])
+    assert re.search(r"\nI +failed +1 +interrupted", shown(emactl, own_daemon.url, "top", "-1", "--interval", "0.1"))
+
+
+def test_status_and_doctor_name_the_log_and_a_terminal_gets_no_zero_counters(daemon, emactl, run):
+    for command in ("status", "doctor"):
+        assert re.search(rf"\blog +{re.escape(str(daemon.directory / 'log'))}\n", run(command).stdout)
+    assert " 0\n" in run("status").stdout.split("COUNTER")[1]
+    assert " 0\n" not in shown(emactl, daemon.url, "status").split("COUNTER")[1]
+
+
+@pytest.mark.skipif(os.path.exists("/run/emad"), reason="this host has a system daemon")
+def test_list_before_any_run_says_so(emactl, tmp_path):
+    done = subprocess.run([emactl, "list"], env={"HOME": tmp_path}, capture_output=True, text=True, check=False)
+    assert done.returncode == 69
+    assert "no runs yet" in done.stderr

@@ -202,7 +202,7 @@ def test_keys_filter_and_sort_the_table_in_any_window(terminal, model):
     shown = terminal()
     shown.wait("STEPS/S")
     shown.type("?")
-    shown.wait("versions come")
+    shown.wait("the EMA is updated")
     shown.type("?")
     shown.wait("STEPS/S")
     shown.type("/nosuchmodel\n")

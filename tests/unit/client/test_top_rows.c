@@ -37,6 +37,7 @@ START_TEST(the_first_state_that_holds_is_shown)
 	ck_assert_int_eq(state_of(""), 'R');
 	ck_assert_int_eq(state_of("\"ranks_attached\":2"), 'R');
 	ck_assert_int_eq(state_of("\"ranks_attached\":1"), 'W');
+	ck_assert_int_eq(state_of("\"ranks_attached\":0"), 'I');
 	ck_assert_int_eq(state_of("\"version\":0"), 'N');
 	ck_assert_int_eq(state_of("\"last_update_us\":0,\"version\":3,\"x\":0"), 'R');
 	ck_assert_int_eq(state_of("\"ranks\":[{\"stages\":[{\"state\":\"ready\"},{\"state\":\"free\"}]}]"), 'R');

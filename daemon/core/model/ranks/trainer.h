@@ -45,6 +45,7 @@ struct trainer {
 	bool holder_is_guessed;   /* the emad that took the registration did not write down whose it is */
 	bool is_unheard;          /* an earlier daemon took the registration, and this one has not seen its trainer come or go */
 	bool has_finished;        /* it has closed the run at the end of its training, and has not crashed */
+	bool has_updated;         /* it has updated the EMA, so the log has said that its run started or resumed */
 	bool has_released;        /* it has said that it leaves */
 	uint64_t push_count;      /* since it has registered, or the daemon was warned of preemption */
 	uint64_t fallback_run;    /* the archived run that comes back if it dies before its next push; 0: none */

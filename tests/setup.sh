@@ -67,6 +67,8 @@ newest_alone=(torchtitan==0.4.0 megatron-core==0.21.0 spmd_types==0.3.1 torch_ch
 # The emulated CUDA runtime is compiled with the headers in NVIDIA's wheels. PyTorch's requirements lack one of these wheels.
 cuda_requirements=(torch==2.14.1 nvidia-cuda-crt==13.0.88 safetensors numpy pytest "${frameworks[@]:0:4}" "${sharder_needs[@]}")
 cuda_venv=build/cuda/python
+# Some calls of PyTorch 2.3 create Python objects without holding the GIL, which crashes only from Python 3.12 on.
+older_torch_python='python 3.12.*'
 # The oldest PyTorch from conda-forge gets the oldest frameworks that client/python/pyproject.toml names.
 oldest_torch=2.3
 oldest_frameworks=(lightning==2.2.0.post0 pytorch-lightning==2.2.0.post0 transformers==4.46.1 accelerate==1.1.1 'setuptools<80')
@@ -407,11 +409,11 @@ newest() {
 
 # conda-forge has builds for the CPU alone, which are a tenth of PyPI's in size.
 older_torch() { # VERSION
-	local folder=build/torch-$1 wanted=("${peers[@]}")
+	local folder=build/torch-$1 wanted=("$older_torch_python" "${peers[@]}")
 	[ "$1" != $oldest_torch ] || wanted+=("${oldest_frameworks[@]}")
 	if [ "$(cat "$folder/complete" 2>/dev/null)" != "${wanted[*]}" ]; then
 		say "installing PyTorch $1 from conda-forge into $folder (a minute)"
-		conda_create "$folder" "pytorch $1.* cpu_generic*" 'python 3.11.*' pip 'numpy <2' safetensors scikit-learn pytest
+		conda_create "$folder" "pytorch $1.* cpu_generic*" "$older_torch_python" pip 'numpy <2' safetensors scikit-learn pytest
 		"$folder/bin/python" -m pip -q install --no-compile --no-deps "${peers[@]}" >&2
 		[ "$1" != $oldest_torch ] || "$folder/bin/python" -m pip -q install --no-compile "torch==$1.*" "${oldest_frameworks[@]}" >&2
 		echo "${wanted[*]}" >"$folder/complete"

@@ -135,6 +135,7 @@ integrations_jobs := share:$(subst $(space),:,$(together)) \
 	$(patsubst %,share:%,$(call unless_slow,$(filter-out $(together) $(hub_file),$(wildcard tests/python/integrations/test_*.py))))
 # What depends on the versions of PyTorch and of the frameworks.
 classes_jobs := $(call shares,$(wildcard $(patsubst %,tests/python/%/test_*.py,api distributed ema files resume)))
+replicas_jobs := $(patsubst %,share:tests/python/distributed/test_%.py:-m:long,ddp_orders split_parameters)
 callbacks_jobs := share:$(subst $(space),:,$(patsubst %,tests/python/integrations/test_%.py,accelerate callback_resume callbacks_zoo \
 	every_in_checkpoints lightning lightning_packages missing_frameworks transformers))
 # These run a second time, with EMAD_TEST_LIGHTNING=pytorch_lightning.
@@ -193,10 +194,11 @@ check-debian-python: ## Compatibility tests: the tests that use PyTorch, and the
 	@tests/setup.sh python-debian
 	+@$(inner) check-python PYTHON=/usr/bin/python3 USES=torch
 	+@$(inner) demo PYTHON=/usr/bin/python3
-check-versions: ## Compatibility tests: the quick tests of PyTorch's classes with PyTorch 2.3 and 2.8, and of the callbacks with the oldest frameworks
+check-versions: ## Compatibility tests: the quick tests of PyTorch's classes with PyTorch 2.3 and 2.8 on Python 3.12, and of the callbacks with the oldest frameworks
 	$(call set_up)
 	+@PYTHON=$$(tests/setup.sh torch 2.3) && export PYTHON && $(inner) tests-run SUITES='classes callbacks' EMAD_TEST_WITHOUT=long
 	+@PYTHON=$$(tests/setup.sh torch 2.3) && export PYTHON && EMAD_TEST_LIGHTNING=pytorch_lightning $(inner) tests-run SUITES=callbacks EMAD_TEST_WITHOUT=long
+	+@PYTHON=$$(tests/setup.sh torch 2.3) && export PYTHON && $(inner) tests-run SUITES=replicas
 	+@PYTHON=$$(tests/setup.sh torch 2.8) && export PYTHON && $(inner) tests-run SUITES=classes EMAD_TEST_WITHOUT=long
 	+@PYTHON=$$(tests/setup.sh transformers 4.46) && export PYTHON && PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 $(inner) tests-run SUITES=checkpoints
 	+@PYTHON=$$(tests/setup.sh transformers 4.57) && export PYTHON && PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 $(inner) tests-run SUITES=checkpoints

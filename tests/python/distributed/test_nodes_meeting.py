@@ -43,6 +43,17 @@ def test_a_rank_that_does_not_come_is_named_as_soon_as_collectives_would_give_up
         Meeting("average", 0, NAMES).await_all("the average", 7, 600)
 
 
+@pytest.mark.parametrize("has_compare_set", {False, rendezvous._HAS_SAFE_COMPARE_SET})
+def test_naming_the_missing_ranks_overwrites_no_arrival(store, monkeypatch, has_compare_set):
+    monkeypatch.setattr(rendezvous, "_HAS_SAFE_COMPARE_SET", has_compare_set)
+    assert [rendezvous.set_default(store, "key", value) for value in "ab"] == [b"a", b"a"]
+    names = [*NAMES, "the third"]
+    for number in range(2):
+        with pytest.raises(RuntimeError) as raised, Meeting("average", number, names).collective():
+            raise RuntimeError("Timed out")
+        assert [name for name in names if name in str(raised.value)] == names[number + 1 :]
+
+
 def test_a_late_rank_is_awaited_as_long_as_its_daemon_makes_progress(store, monkeypatch):
     """The late rank reports progress just before the other looks, so that nothing depends on the machine's speed."""
     monkeypatch.setattr(_waiting, "LOG_SECONDS", 0)

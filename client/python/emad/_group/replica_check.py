@@ -85,9 +85,8 @@ class ReplicaCheck:
         def differences(store: Any) -> int:
             count = 0
             for label, digest in digests.items():
-                rank, first = map(
-                    int, store.compare_set(f"{self._key}/{self._start}/{label}", "", f"{self._rank} {digest}").split()
-                )
+                fastest = rendezvous.set_default(store, f"{self._key}/{self._start}/{label}", f"{self._rank} {digest}")
+                rank, first = map(int, fastest.split())
                 count += first != digest and store.add(f"{self._key}/starts/{rank}", 0) == self._start
             return int(store.add(f"{self._key}/{self._start}/differences", count))
 

@@ -77,17 +77,17 @@ def has_one_name(name: str) -> bool:
         return world == 1
     key = f"emad/whole/{world}/{count_of('whole')}"
     key += f"/{store.add(f'{key}/starts/{rank}', 1)}"  # torchrun keeps the store when it restarts the ranks
-    if store.compare_set(f"{key}/name", "", name).decode() != name:
-        store.compare_set(f"{key}/verdict", "", "no")
+    if rendezvous.set_default(store, f"{key}/name", name).decode() != name:
+        rendezvous.set_default(store, f"{key}/verdict", "no")
     elif store.add(f"{key}/ranks", 1) == world:
-        store.compare_set(f"{key}/verdict", "", "yes")
+        rendezvous.set_default(store, f"{key}/verdict", "yes")
     deadline = time.monotonic() + _WAIT_SECONDS
     with warn_if_slow(
         "the EMA of a split model", lambda: f"the names of the other ranks' EMAs, up to {_WAIT_SECONDS:g} s"
     ):
         while not store.check([f"{key}/verdict"]) and time.monotonic() < deadline:
             time.sleep(_POLL_SECONDS)
-    return bool(store.compare_set(f"{key}/verdict", "", "no") == b"yes")
+    return rendezvous.set_default(store, f"{key}/verdict", "no") == b"yes"
 
 
 def refuse_early(parameters: Sequence[torch.Tensor], names: Sequence[str] | None, name: str | None) -> None:
@@ -145,7 +145,7 @@ def claim(split: Split, name: str | None) -> Any:
     if name is None or store is None:
         return split.replicas
     call, key = f"emad/split/{count_of('split')}", f"emad/shard/{count_of(f'shard/{name}')}/{name}"
-    if int(store.compare_set(f"{key}/owner", "", str(split.shard))) != split.shard:
+    if int(rendezvous.set_default(store, f"{key}/owner", str(split.shard))) != split.shard:
         store.add(f"{call}/refused", 1)
     store.add(f"{key}/{rank}", 1)
     store.add(call, 1)

@@ -73,6 +73,7 @@ class Meeting:
         self._store = rendezvous.store()
         self._mark, self._number, self._names = mark, number, names
         self._counts: dict[str, int] = {}
+        self._has_key = False
 
     @classmethod
     def at_start(cls, group: Any) -> Meeting:
@@ -163,22 +164,26 @@ class Meeting:
             # Back off, because many ranks may be polling.
             time.sleep(min((time.monotonic() - began) / 8, _PAUSE_SECONDS_MAX))
             count = self._store.add(key, 0)
-        decided: bytes = self._store.compare_set(f"{key}/decided", "", "all" if count == len(self._names) else "late")
-        return decided
+        return rendezvous.set_default(self._store, f"{key}/decided", "all" if count == len(self._names) else "late")
 
     def _next(self, what: str) -> str:
         self._counts[what] = number = self._counts.get(what, 0) + 1
         return f"{what}/{number}"
 
     def _come_to(self, call: str) -> None:
-        if self._store is not None:
-            self._store.set(f"emad/latest/{self._mark}/{self._number}", call)
+        if self._store is None:
+            return
+        key = f"emad/latest/{self._mark}/{self._number}"
+        if not self._has_key:  # Otherwise another rank's set_default() could overwrite the value.
+            rendezvous.set_default(self._store, key, "-")
+            self._has_key = True
+        self._store.set(key, call)
 
     def _missing_at(self, call: str) -> str:
         """Returns the names of the ranks that have not reached `call`, as text for a message."""
         keys = [] if self._store is None else [f"emad/latest/{self._mark}/{rank}" for rank in range(len(self._names))]
-        # Use compare_set(), because get() would block on a key that no rank has written.
-        latest = [self._store.compare_set(key, "", "-") for key in keys]
+        # Use set_default(), because get() would block on a key that no rank has written.
+        latest = [rendezvous.set_default(self._store, key, "-") for key in keys]
         names = [name for name, found in zip(self._names, latest) if found.decode() != call] or ["other ranks"]
         return ", ".join(names[:_NAMED_MAX]) + (
             f" and {len(names) - _NAMED_MAX} others" if len(names) > _NAMED_MAX else ""

@@ -9,6 +9,9 @@ from typing import Any
 
 import torch
 
+# Before PyTorch 2.4, Store.compare_set() creates its result without holding the GIL, which crashes Python 3.12.
+_HAS_SAFE_COMPARE_SET = tuple(map(int, torch.__version__.split(".")[:2])) >= (2, 4)
+
 
 def store() -> Any:
     """Returns the default process group's key-value store, or None for the MPI backend, which has none."""
@@ -19,6 +22,15 @@ def store() -> Any:
     if not hasattr(world, "get_group_store"):  # PyTorch has no public API for this before 2.9.
         return distributed.distributed_c10d._get_default_store()
     return world.get_group_store()
+
+
+def set_default(store: Any, key: str, value: str) -> bytes:
+    """Sets `key` unless an earlier call on any rank has set it, and returns its value, like dict.setdefault()."""
+    if _HAS_SAFE_COMPARE_SET:
+        return bytes(store.compare_set(key, "", value))
+    if store.add(f"{key}/setters", 1) == 1:
+        store.set(key, value)
+    return bytes(store.get(key))
 
 
 def ask(question: Callable[[Any], int], seconds: float) -> int | None:

@@ -135,7 +135,7 @@ integrations_jobs := share:$(subst $(space),:,$(together)) \
 	$(patsubst %,share:%,$(call unless_slow,$(filter-out $(together) $(hub_file),$(wildcard tests/python/integrations/test_*.py))))
 # What depends on the versions of PyTorch and of the frameworks.
 classes_jobs := $(call shares,$(wildcard $(patsubst %,tests/python/%/test_*.py,api distributed ema files resume)))
-replicas_jobs := $(patsubst %,share:tests/python/distributed/test_%.py:-m:long,ddp_orders split_parameters)
+replicas_jobs := $(patsubst %,share:tests/python/distributed/test_%.py:-m:long,ddp_loads ddp_orders split_parameters)
 callbacks_jobs := share:$(subst $(space),:,$(patsubst %,tests/python/integrations/test_%.py,accelerate callback_resume callbacks_zoo \
 	every_in_checkpoints lightning lightning_packages missing_frameworks transformers))
 # These run a second time, with EMAD_TEST_LIGHTNING=pytorch_lightning.

@@ -88,6 +88,8 @@ class Note(NamedTuple):
     """Whether an error, such as an unreachable daemon, kept the writer from opening or changing the run in update()."""
     every: int | None = None
     """The update interval in steps, or None while every="auto" has not chosen one yet."""
+    has_loaded: bool = False
+    """Whether the writer has loaded a state, and has not updated the EMA since."""
 
 
 class Writer(NamedTuple):
@@ -258,6 +260,15 @@ class Copies:
     def next_note(self, client: Client) -> Note:
         """Waits for the next note from the rank that updates the EMA at this rank's daemon."""
         return self._read(client, self._read_key)[0]
+
+    def poll_note(self, client: Client, deadline: float) -> Note | None:
+        """Like next_note(), but returns None if there is no note by `deadline`, a value of time.monotonic()."""
+        while (note := next(self.unread(client), None)) is None:
+            if time.monotonic() >= deadline:
+                return None
+            time.sleep(_NOTE_POLL_SECONDS)
+        count_of(self._read_key)
+        return note
 
     def unread(self, client: Client) -> Iterator[Note]:
         """Yields the notes that this rank has not read yet, without waiting and without marking them as read."""

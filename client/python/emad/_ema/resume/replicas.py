@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
+import time
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
+from ..._device.pieces import to_cpu
 from ..._errors import Error, TimeoutError
 from ..._group.copies import Copies, Note
+from ..._models.modules import are_equal
 from ..._warn import ResumeWarning, warn
 from ..pusher import Pusher
 from ..reader import Reader
@@ -17,6 +21,11 @@ from ..state import Count, Incoming
 from . import held, messages
 from .decision import Action, Decision, Occasion, Reason, Run
 from .resumer import Resumer
+
+# A replica that loads a state waits for rank 0's load, because mapping rank 0's copy saves memory. Rank 0 may load much
+# later or never, so the wait is limited to a few seconds, plus the time to read the state from a slow disk.
+_LOAD_SECONDS = 10.0
+_LOAD_ELEMENTS_PER_SECOND = 10e6
 
 
 def _is_no_load(record: Record, pusher: Pusher, updates: int) -> bool:
@@ -29,6 +38,11 @@ def _is_no_load(record: Record, pusher: Pusher, updates: int) -> bool:
     return record.phase is Phase.OPEN and (updates > record.count.updates or (pusher.is_in_step and is_other))
 
 
+def _is_training_step(session: Session, pusher: Pusher) -> bool:
+    """Whether values that the script has written into the EMA arrive during training, and so are not a load."""
+    return pusher.is_in_step and session.has_updated.is_set()
+
+
 class Leader(Resumer):
     """The Resumer of the DDP process that pushes. It sends its decisions to the other replicas."""
 
@@ -36,6 +50,7 @@ class Leader(Resumer):
         super().__init__(session, pusher, reader, **facts)
         self._replicas = replicas
         self._loads = 0
+        self._has_loaded = False  # Whether the script has loaded a state since its last update.
         self._highest = 0  # The highest update count sent to the replicas since the phase was last OPEN.
 
     def open(self) -> None:
@@ -50,8 +65,17 @@ class Leader(Resumer):
             )
 
     def load(self, state: Incoming) -> None:
-        self._loads += 1
+        self._loads, self._has_loaded = self._loads + 1, True
         super().load(state)
+
+    def write(self, profiles: Mapping[str, Tensors], is_partial: bool) -> None:
+        self._has_loaded |= not (is_partial or _is_training_step(self._session, self._pusher))
+        super().write(profiles, is_partial)
+
+    def end_loads(self) -> None:
+        had_loaded, self._has_loaded = self._has_loaded, False
+        if had_loaded and self._record.phase is Phase.OPEN:  # In any other phase, opening the run sends the note.
+            self._replicas.write_note(self._session.client, self._status()._replace(is_rollback=False))
 
     def assign(self, updates: int) -> None:
         if _is_no_load(self._record, self._pusher, updates):
@@ -66,9 +90,14 @@ class Leader(Resumer):
             self.announce()
 
     def announce(self, has_failed: bool = False) -> None:
+        note = self._status()._replace(has_failed=has_failed)
+        self._highest = 0 if self._record.phase is Phase.OPEN else max(self._highest, note.updates)
+        self._replicas.write_note(self._session.client, note)
+
+    def _status(self) -> Note:
         session, record = self._session, self._record
         is_open = record.phase is Phase.OPEN
-        note = Note(
+        return Note(
             session.name,
             record.count.updates,
             record.specification,
@@ -82,11 +111,9 @@ class Leader(Resumer):
             held=None if self.held is None else self.held.address(),
             may_be_undone=self.undo.is_due,
             calls=self._pusher.calls,
-            has_failed=has_failed,
             every=self._pusher.every.chosen,
+            has_loaded=self._has_loaded,
         )
-        self._highest = 0 if is_open else max(self._highest, note.updates)
-        self._replicas.write_note(session.client, note)
 
 
 class Follower(Resumer):
@@ -94,13 +121,18 @@ class Follower(Resumer):
 
     Rank 0 may load a state or update the EMA while this rank does not, so each read first checks for a new status
     message (a Note) from rank 0. Such a note does not change this rank's Phase. Only this rank's own calls do.
+
+    A state that this rank loads itself stays its EMA until the next update, whatever rank 0 loads. The rank copies the
+    state only if rank 0 does not have the same one.
     """
 
     def __init__(self, session: Session, pusher: Pusher, reader: Reader, replicas: Copies, note: Note) -> None:
         super().__init__(session, pusher, reader)
         self._replicas, self._note = replicas, note
         self._loads = 0
-        self._is_own_copy = False  # Whether `held` is this process's own copy, and not a mapping of rank 0's.
+        self._has_loaded = False  # Whether this rank has loaded a state, and neither it nor rank 0 has updated since.
+        self._is_own_copy = False  # Whether that state is in this process's own memory, and not in rank 0's.
+        self._has_own_count = False  # Whether that state has an update count.
 
     def open(self) -> None:
         self._session.commit(phase=Phase.FRESH if self._note.phase == Phase.FRESH.name else Phase.PENDING)
@@ -114,8 +146,15 @@ class Follower(Resumer):
         # would block if it had been consumed here.
         if self._record.phase is Phase.DISPLACED:
             return False
-        for note in self._replicas.take_unread(self._session.client)[-1:]:
-            self._follow(note)
+        notes = self._replicas.take_unread(self._session.client)
+        for note in notes:
+            self._check_loaded_state(note)
+        if notes:
+            self._follow(notes[-1])
+        if self._has_loaded:
+            if self.held is not None and not self._has_own_count:  # The count may have changed since the load.
+                self.held = self.held._replace(step=self._pusher.step_of(self._record.count.updates))
+            return False
         note = self._note
         if self.held is None and note.phase == Phase.LOADED.name:
             raise Error(f"'{self._session.name}': {messages.OUT_OF_REACH}")
@@ -148,21 +187,43 @@ class Follower(Resumer):
         if state.updates is None and self._record.is_undecided:
             self._keep_copy(state)
             return
-        self._is_own_copy = False
-        self._follow(self._await(lambda note: True), is_load=True)
+        if self._has_loaded and self.held is not None and not state.profiles:  # The script has only set the count.
+            state = replace(state, profiles=self.held.state.profiles, is_copy=True)
+        note = self._catch_up(self._loads - 1) if state.profiles else self._await(lambda note: True)
+        self._has_loaded = self._is_own_copy = False
+        self._follow(note, is_load=True)
         if state.updates is not None:
             self._session.commit(count=Count(state.updates) if state.header is None else state.header.count)
-        is_open = self._note.phase == Phase.OPEN.name
-        needs_own_copy = self.held is None and state.profiles and (self._note.may_be_undone or not is_open)
-        if needs_own_copy:
+        if state.profiles and not self._is_shared(state):
             self._keep_copy(state)
+            self._session.commit(pushed_step=0)  # The daemon may never reach the step of this state.
+        self._has_loaded, self._has_own_count = bool(state.profiles), state.updates is not None
         self._script.assigned = None
+        is_open = note.phase == Phase.OPEN.name and not self._is_own_copy
         self._session.commit(phase=Phase.OPEN if is_open else Phase.LOADED, mismatch="none")
 
     def write(self, profiles: Mapping[str, Tensors], is_partial: bool) -> None:
-        is_waiting = self._record.phase is not Phase.OPEN and not self._session.has_updated.is_set()
-        if is_waiting and not is_partial:
-            self._keep_copy(Incoming(profiles, is_copy=True))
+        if _is_training_step(self._session, self._pusher):
+            return
+        if self._has_loaded and self.held is not None:
+            before = self.held.state
+        elif is_partial:
+            return
+        else:
+            has_others = self._record.phase is Phase.OPEN and len(self._session.profiles(rules=())) > 1
+            before = self._reader.incoming() if has_others else Incoming({})
+        self._keep_copy(replace(before, profiles={**before.profiles, **profiles}, is_copy=True))
+
+    def end_loads(self) -> None:
+        is_behind = self._has_loaded and self._note.loads > self._loads
+        if is_behind and self._record.phase is Phase.OPEN:  # The update must wait until rank 0 has opened its run.
+            self._session.commit(phase=Phase.LOADED)
+        self._has_loaded = False
+
+    def show(self) -> None:
+        # Rank 0 publishes its own state. There is nothing to wait for unless it has made the same number of loads.
+        if self._record.is_undecided or self._note.loads == self._loads or not self._has_loaded:
+            super().show()
 
     def assign(self, updates: int) -> None:
         if not _is_no_load(self._record, self._pusher, updates):
@@ -189,7 +250,8 @@ class Follower(Resumer):
         Rank 0 puts the values in shared memory the next time that it reads this EMA.
         """
         if self._note.phase != Phase.DISPLACED.name:
-            self._follow(self._replicas.next_note(self._session.client))
+            self._has_loaded = False
+            self._follow(self._await_displaced())
         if self._note.phase == Phase.OPEN.name:  # Rank 0 has continued under a new name.
             self._session.commit_values(phase=Phase.OPEN, mismatch="none")
 
@@ -202,22 +264,95 @@ class Follower(Resumer):
     def _open_run(self, cause: str = "", is_provisional: bool = False) -> None:
         """Waits until rank 0 has decided which run to continue, and has made it the daemon's current run.
 
-        If rank 0's phase is FRESH (the name had no stored run) and nothing was loaded, there is nothing to decide. Rank
-        0 then sends no further note, so do not wait for one.
+        If rank 0's phase is FRESH (the name had no stored run) and nothing was loaded, there is nothing to decide, so
+        do not wait.
         """
         if self._record.phase is Phase.DISPLACED and self._note.phase != Phase.DISPLACED.name:
-            self._note = self._replicas.next_note(self._session.client)
+            self._note = self._await_displaced()
         done = [Phase.OPEN.name] if self._script.assigned else [Phase.OPEN.name, Phase.FRESH.name]
-        note = self._await(lambda note: note.phase in done)
-        if note.phase == Phase.OPEN.name:
+        followed, is_update = self._note, self._script.is_updated and not is_provisional
+        if self._note.loads < self._loads:  # This rank may have loaded more states than rank 0 ever will.
+            self._note = self._catch_up(0)
+            self._loads = self._note.loads
+        note = self._await(lambda note: note.phase in done and not (is_update and note.has_loaded))
+        self._has_loaded &= is_provisional
+        if is_update:
+            self._loads = note.loads
+        is_opened = note.phase == Phase.OPEN.name and (note is not followed or self._record.phase is not Phase.OPEN)
+        if is_opened or self._record.phase is Phase.LOADED:
             self._follow(note)
-            # After an outage, rank 0 may have reconnected earlier than this rank. Add the updates made since then.
-            if (missed := self._pusher.calls - note.calls) > 0:
-                self._session.commit(count=Count(note.updates + missed))
+        if self._has_loaded and self._is_own_copy:  # flush() has published rank 0's state, which may be another.
+            return
         copy = self.held if is_provisional else None
         self._forget()
-        self.held, self._is_own_copy = copy, self._is_own_copy and copy is not None
+        self.held = copy
         self._session.commit_values(phase=Phase.OPEN, mismatch="none")
+
+    def _await_displaced(self) -> Note:
+        """Waits until rank 0 reports that it has lost the EMA's name too."""
+        while True:
+            note = self._replicas.next_note(self._session.client)
+            if note.phase == Phase.DISPLACED.name or note.model != self._session.name or note.has_failed:
+                return note
+
+    def _catch_up(self, loads_min: int) -> Note:
+        """Returns rank 0's note for this rank's latest load, or else its latest note after a limited wait.
+
+        It does not wait while rank 0 has made fewer than `loads_min` loads, as it has then missed an earlier one too.
+        """
+        session, note = self._session, self._note
+        elements = sum(one.numel() for one in session.source.named().values()) * len(session.profiles(rules=()))
+        deadline = time.monotonic() + _LOAD_SECONDS + elements / _LOAD_ELEMENTS_PER_SECOND
+        with contextlib.suppress(TimeoutError):  # If the daemon hangs, the next request to it reports that.
+            while not self._is_recent(note):
+                later = self._replicas.poll_note(session.client, deadline if note.loads >= loads_min else 0)
+                if later is None:
+                    break
+                note = later
+        return note
+
+    def _is_recent(self, note: Note) -> bool:
+        """Whether rank 0 had made as many loads and updates as this rank when it wrote the note."""
+        return note.loads >= self._loads and note.calls >= self._pusher.calls
+
+    def _is_shared(self, state: Incoming) -> bool:
+        """Whether this rank can read `state` from rank 0's shared memory or from the daemon, instead of copying it."""
+        session, note, weights = self._session, self._note, self._session.source.named()
+
+        def has_values(kept: Tensors, given: Tensors) -> bool:
+            # Rank 0 may have replaced values that were saved in the model's dtype with the daemon's exact ones.
+            return all(
+                any(
+                    are_equal(to_cpu(kept[name], dtype).to(value.dtype), to_cpu(value))
+                    for dtype in (value.dtype, weights[name].dtype)
+                )
+                for name, value in given.items()
+            )
+
+        def has_profile(profile: str, given: Tensors) -> bool:
+            if self.held is not None:
+                return has_values(self.held.state.profiles[profile], given)
+            with session.client.view(session.name, profile, part=True) as view:
+                return has_values(session.source.seed_of_view(view.state_dict()), given)
+
+        # Rank 0's next load would overwrite a run without updates at once.
+        stays_at_daemon = note.phase == Phase.OPEN.name and note.updates > 0 and not note.may_be_undone
+        is_same_load = self._is_recent(note) and state.updates in (None, note.updates)
+        if is_same_load and (self.held is not None or stays_at_daemon):
+            with contextlib.suppress(Error, LookupError):
+                return all(has_profile(*one) for one in state.profiles.items())
+        return False
+
+    def _check_loaded_state(self, note: Note) -> None:
+        """Gives up the state that this rank has loaded if `note` says that rank 0 has updated or overwritten it."""
+        if not (self._has_loaded and note.phase == Phase.OPEN.name and self._is_recent(note)):
+            return
+        if not note.has_loaded:
+            self._has_loaded = False
+        elif self.held is None and note.loads > self._loads:
+            self._has_loaded = False
+            text = "rank 0 has published another state, so this rank no longer reads the one that it loaded"
+            warn(f"'{self._session.name}': {text}. Call dist.barrier() before load_state_dict()", ResumeWarning)
 
     def _await(self, is_wanted: Callable[[Note], bool]) -> Note:
         """Waits for a Note from rank 0 that satisfies `is_wanted`.
@@ -237,15 +372,16 @@ class Follower(Resumer):
     def _keep_copy(self, state: Incoming) -> None:
         step = self._pusher.step_of(self._record.count.updates) if state.header is None else state.header.step
         self.held, self._is_own_copy = held.of_state(self._session, state, step), True
+        self._has_loaded, self._has_own_count = True, state.updates is not None
         self._session.commit_values()
 
     def _follow(self, note: Note, is_load: bool = False) -> None:
         session, record, is_open = self._session, self._record, note.phase == Phase.OPEN.name
         is_news = record.phase is not Phase.OPEN or self.held is not None or note.loads != self._note.loads
-        is_kept = (note.may_be_undone and not is_load) if is_open else self._is_own_copy
+        is_kept = self._has_loaded or (is_open and note.may_be_undone and not is_load)
         try:
             if not is_kept:
-                self.held, self._is_own_copy = None, False
+                self.held = None
                 self.held = None if note.held is None else held.attach(session, note.held)
         except LookupError:
             # Rank 0 has already freed the shared-memory copy of the EMA that this note points to. Its next note says
@@ -257,9 +393,13 @@ class Follower(Resumer):
         if note.every is not None:
             self._pusher.every.lower(note.every)
         session.commit(name=note.model, specification=note.schedule, ids=(tuple(note.ids[0]), tuple(note.ids[1])))
-        takes_count = is_news and (is_open or self._script.assigned is None)
+        keeps_count = self._has_loaded and (self._has_own_count or self._script.assigned is not None)
+        takes_count = is_news and not keeps_count and (is_open or self._script.assigned is None)
         if takes_count:
             # Reads wait until the daemon has reached `pushed_step`. Use 0 until the run is open, because rank 0 may
             # still roll the run back, and the daemon would then not reach the step in this note.
-            pushed_step = self._pusher.step_of(note.updates) if is_open else 0
-            session.commit_values(count=Count(note.updates), pushed_step=pushed_step)
+            pushed_step = self._pusher.step_of(note.updates) if is_open and not self._has_loaded else 0
+            # The note may be older than this rank's latest updates, for example after an outage.
+            is_counting = is_open or note.phase == Phase.FRESH.name
+            later = max(0, self._pusher.calls - note.calls) if is_counting else 0
+            session.commit_values(count=Count(note.updates + later), pushed_step=pushed_step)

@@ -201,6 +201,9 @@ class Resumer:
         `has_failed` tells them that rank 0 could not prepare the current update.
         """
 
+    def end_loads(self) -> None:
+        """Called in every update. Under DDP, all replicas then read the same EMA again, whatever each has loaded."""
+
     # ---- reads ----
 
     def read(self, profile: str | None, consume: Consume, known: tuple[int, int] = (0, 0)) -> Version:
@@ -741,7 +744,6 @@ class Resumer:
         takes_assigned_count = state is not None and state.updates is None and script.assigned is not None
         if state is not None and takes_assigned_count:
             state = replace(state, updates=script.assigned)
-        is_awaited = self._record.phase is not Phase.FRESH or bool(script.assigned) or state is not None
         with self.undo.holding():
             self._actions.rejoin_if_lost()
             job, may_bring_back, rollback = self._inquiry.observe_job(script), True, None
@@ -758,8 +760,7 @@ class Resumer:
                     self._report(facts, decision, state, cause)
                 rollback = (facts, decision) if is_rollback and state else rollback
             inexact = self._conclude(facts, decision, state, weights)
-        if is_awaited:
-            self.announce()
+        self.announce()
         self._report(*(rollback or (facts, decision)), state, cause)
         if inexact and not script.missing_profiles_warning.is_reported:
             self._warn_lacking(facts, decision, inexact)

@@ -1,0 +1,144 @@
+"""Under DistributedDataParallel a rank reads the state that it has loaded, and training continues from rank 0's.
+
+As a program this file is one rank. Barriers fix the order of the ranks' calls, so that nothing depends on speed.
+"""
+
+import copy
+import itertools
+import sys
+import warnings
+
+import emad.torch
+import pytest
+import torch
+import torch.distributed as dist
+from emad._ema.resume import replicas
+from test_ddp_orders import MAKERS, UPDATERS
+
+# "1a" means that rank 1 loads state a. After each load, every rank that has loaded a state reads its EMA.
+ORDERS = ["0a 1b 0c 1a", "0a 1a 0b 0c 1b 1c", "1a 1b 0a 0b", "0a 0b 0c 1a", "0a 1a 1b 1c", "1b"]
+WAYS = [*MAKERS, "as_yolo", "without_count"]
+_numbers = itertools.count()
+
+
+class Job:
+    def __init__(self, way, name):
+        self.way, self.kind = way, {"as_yolo": "ModelEMA", "without_count": "ModelEmaV3"}.get(way, way)
+        self.net = torch.nn.Linear(4, 4)
+        self.model = torch.nn.parallel.DistributedDataParallel(self.net)
+        self.ema = MAKERS[self.kind](self.model, name)
+
+    def update(self, value):
+        torch.nn.init.constant_(self.net.weight, value)
+        UPDATERS.get(self.kind, lambda ema, model: ema.update(model))(self.ema, self.model)
+
+    def read(self):
+        if self.kind == "EMAModel":
+            self.ema.copy_to((target := torch.nn.Linear(4, 4)).parameters())
+            return target.weight.detach()
+        with self.ema.average_parameters(*[] if self.kind in ("EMA", "ExponentialMovingAverage") else [self.model]):
+            return self.net.weight.detach().clone()
+
+    def load(self, state):
+        if self.way == "as_yolo":
+            self.ema.ema.load_state_dict(state["ema"])
+            self.ema.updates = state["updates"]
+        else:
+            self.ema.load_state_dict(dict(state) if self.way == "without_count" else state)
+
+    def close(self):
+        dist.barrier()
+        self.ema.close()
+        dist.barrier()
+
+
+def started(way, start):
+    """Returns a job, and three checkpoints as (state, values)."""
+    name = f"net-{next(_numbers)}"
+    job, saved = Job(way, name), {}
+    for value, key in enumerate("abc"):
+        job.update(value)
+        saved[key] = copy.deepcopy(job.ema.state_dict()), job.read()
+        dist.barrier()
+    if start != "training":
+        job.close()
+        job = Job(way, name if start == "stored" else f"{name}-new")
+    return job, saved
+
+
+def play(way, start, order):
+    (job, saved), expected = started(way, start), {}
+    for rank, key in order.split():
+        expected[int(rank)] = saved[key][1]
+        if int(rank) == dist.get_rank():
+            job.load(saved[key][0])
+        dist.barrier()
+        if dist.get_rank() in expected:
+            assert torch.equal(job.read(), expected[dist.get_rank()]), (rank, key)
+        dist.barrier()
+    for value in (8, 16):
+        job.update(value)
+        both = [None, None]
+        dist.all_gather_object(both, (job.read().tolist(), job.ema._engine.updates))
+        assert both[0] == both[1]
+        if 0 in expected:
+            expected[0] = (expected[0] + value) / 2
+            torch.testing.assert_close(torch.tensor(both[0][0]), expected[0])
+    job.close()
+
+
+def share_one_state(way, start):
+    """Ranks that load the same state need no copy of it, and go on to read the updates that rank 0 alone makes."""
+    job, saved = started(way, start)
+    for rank in range(2):
+        if rank == dist.get_rank():
+            job.load(saved["b"][0])
+            job.read()
+        dist.barrier()
+    if dist.get_rank() == 0:
+        job.update(8)
+        job.ema.flush()
+    elif way == "ModelEMA":
+        assert not job.ema._engine.resumer._is_own_copy
+    dist.barrier()
+    torch.testing.assert_close(job.read(), (saved["b"][1] + 8) / 2)
+    job.close()
+
+
+def publish_the_next_state(start):
+    job, saved = started("ModelEMA", start)
+    for rank, key in ("0a", "1a", "0b"):
+        if int(rank) == dist.get_rank():
+            job.load(saved[key][0])
+            job.ema.flush()
+        dist.barrier()
+    if dist.get_rank() == 1:
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always", emad.ResumeWarning)
+            assert torch.equal(job.read(), saved["a"][1]) != bool(caught)
+    job.close()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("way", WAYS)
+def test_each_rank_reads_the_state_that_it_has_loaded(own_daemon, way):
+    from ranks import need_gloo, run_ranks  # The ranks do not have the tests' helpers.
+
+    if need_gloo.args[0]:
+        pytest.skip(need_gloo.kwargs["reason"])
+    run_ranks(own_daemon, [__file__, way])
+
+
+if __name__ == "__main__":
+    dist.init_process_group("gloo")
+    warnings.simplefilter("ignore", emad.ResumeWarning)
+    warnings.simplefilter("error", emad.DaemonWarning)
+    replicas._LOAD_SECONDS = 0
+    for start in ("training", "stored", "new"):
+        for order in ORDERS:
+            print(start, order, flush=True)
+            play(sys.argv[1], start, order)
+        share_one_state(sys.argv[1], start)
+        if sys.argv[1] == "ModelEMA":
+            publish_the_next_state(start)
+    dist.destroy_process_group()

@@ -138,7 +138,8 @@ if __name__ == "__main__":
         for order in ORDERS:
             print(start, order, flush=True)
             play(sys.argv[1], start, order)
-        share_one_state(sys.argv[1], start)
+        if sys.argv[1] != "EMAModel" or start == "training":  # Without optimizer=, it is local until its first step.
+            share_one_state(sys.argv[1], start)
         if sys.argv[1] == "ModelEMA":
             publish_the_next_state(start)
     dist.destroy_process_group()

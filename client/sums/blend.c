@@ -363,7 +363,7 @@ static int chunk_blame(struct blender *blender, const struct run *run, uint64_t 
 		name = run_name(blender, run, begin + at);
 		return reason_set(reason, STATUS_ECORRUPT,
 		                  "%s: tensor '%.*s' holds NaN or infinity, so it cannot be averaged: omit "
-		                  "the file",
+		                  "that checkpoint",
 		                  input_file_name(blend->inputs[i].path), sentence_name_bytes(name), name);
 	}
 	at = nonfinite_find(run->to, blender->result, count);

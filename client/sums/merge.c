@@ -4,9 +4,12 @@
 #include "client/sums/merge.h"
 
 #include "client/connection/error.h"
+#include "client/files/input_file.h"
+#include "client/sums/merge_check.h"
 #include "client/sums/merge_quantized.h"
 #include "client/sums/merge_weights.h"
 #include "client/sums/sum.h"
+#include "proto/util/number.h"
 
 #include <errno.h>
 #include <math.h>
@@ -41,44 +44,60 @@ static bool is_whole(const char *path, const char *at, size_t digits)
 	return at - path < 2 || !strchr(".eE", at[-1]) || digits_count(at - 2) == 0;
 }
 
-/* Whether a number in a path follows the word "step": "step=800", "global_step800". */
-static bool is_step(const char *path, const char *at)
+/* Whether a number in a path follows a word: "step=800", "global_step800". */
+static bool follows(const char *path, const char *at, const char *word)
 {
 	const char *end = at > path && strchr("=-_. ", at[-1]) ? at - 1 : at;
+	const size_t bytes = strlen(word);
 
-	return end - path >= 4 && strncasecmp(end - 4, "step", 4) == 0;
+	return (size_t)(end - path) >= bytes && strncasecmp(end - bytes, word, bytes) == 0;
+}
+
+/* How much a number in a path says about the order. An epoch outranks a step, which may restart in each epoch. */
+enum priority { PRIORITY_NONE, PRIORITY_NUMBER, PRIORITY_STEP, PRIORITY_EPOCH, PRIORITY_GLOBAL_STEP };
+
+static enum priority priority_of(const char *path, const char *at, size_t digits)
+{
+	if (!is_whole(path, at, digits))
+		return PRIORITY_NONE;
+	if (follows(path, at, "step"))
+		return follows(path, at, "global_step") ? PRIORITY_GLOBAL_STEP : PRIORITY_STEP;
+	if (follows(path, at, "eep")) /* "sweep3" and "keep3" are not epochs */
+		return PRIORITY_NUMBER;
+	return follows(path, at, "epoch") || follows(path, at, "ep") ? PRIORITY_EPOCH : PRIORITY_NUMBER;
 }
 
 /*
- * Orders paths by their whole numbers: "step-800" comes before "step-1000". Steps count first, then the numbers from left to
+ * Orders paths by their whole numbers: "step-800" comes before "step-1000". Numbers of equal priority count from left to
  * right. *ret_is_alike: the paths differ in numbers alone.
  */
 static int paths_compare(const char *a, const char *b, bool *ret_is_alike)
 {
 	const char *path = a;
 	int order = 0;
-	bool is_by_step = false;
+	enum priority decided = PRIORITY_NONE;
 
 	while (*a && *b) {
 		size_t a_digits = digits_count(a), b_digits = digits_count(b);
-		const char *begin = a;
-		bool counts;
+		enum priority priority;
 		int found;
 
 		if (a_digits == 0 || b_digits == 0) {
-			if (*a++ != *b++)
+			if (*a != *b)
 				break;
+			a++;
+			b++;
 			continue;
 		}
-		counts = is_whole(path, a, a_digits);
+		priority = priority_of(path, a, a_digits);
 		for (; a_digits > 1 && *a == '0'; a_digits--)
 			a++;
 		for (; b_digits > 1 && *b == '0'; b_digits--)
 			b++;
 		found = a_digits != b_digits ? (a_digits > b_digits) - (a_digits < b_digits) : memcmp(a, b, a_digits);
-		if (counts && found != 0 && (order == 0 || (!is_by_step && is_step(path, begin)))) {
+		if (found != 0 && priority > decided) {
 			order = found;
-			is_by_step = is_step(path, begin);
+			decided = priority;
 		}
 		a += a_digits;
 		b += b_digits;
@@ -95,6 +114,15 @@ static bool is_numbered(const struct parts *parts)
 	for (uint32_t i = 1; i < parts->count && is_alike; i++)
 		differs |= paths_compare(parts->items[0].path, parts->items[i].path, &is_alike) != 0;
 	return is_alike && differs;
+}
+
+bool merge_is_series(const char *const *paths, size_t path_count)
+{
+	bool is_alike = true;
+
+	for (size_t i = 1; i < path_count && is_alike; i++)
+		(void)paths_compare(paths[0], paths[i], &is_alike);
+	return is_alike;
 }
 
 bool merge_is_ordered(const struct emad_sum *sum)
@@ -160,9 +188,50 @@ static int parts_weigh(struct parts *parts, enum merge_shape shape)
 	return 0;
 }
 
+/* Returns the list of numbers in a shape such as "weights:3,1", or NULL for another shape. */
+static const char *ratio_of(const struct emad_merge_options *options)
+{
+	const size_t bytes = strlen(MERGE_RATIO_PREFIX);
+
+	return options->shape && strncmp(options->shape, MERGE_RATIO_PREFIX, bytes) == 0 ? options->shape + bytes : NULL;
+}
+
+/* Weighs the parts by a list such as "3,1". They must still be in the order in which they were given. */
+static int ratio_apply(struct parts *parts, const char *list, struct reason *reason)
+{
+	size_t count = *list != '\0';
+	long double total = 0; /* the sum of finite doubles may overflow a double */
+
+	for (const char *at = list; *at; at++)
+		count += *at == ',';
+	if (count != parts->count)
+		return reason_set(reason, STATUS_EARGUMENT, "pass one weight for each checkpoint: expected %u, got %zu",
+		                  parts->count, count);
+	for (uint32_t i = 0; i < parts->count; i++) {
+		const char *begin = list + strspn(list, " ");
+		const size_t bytes = strcspn(begin, ",");
+		double *weight = &parts->items[i].weight;
+		char text[NUMBER_TEXT_BYTES_MAX];
+		bool is_number;
+
+		snprintf(text, sizeof(text), "%.*s", (int)bytes, begin);
+		is_number = bytes < sizeof(text) && number_parse(text, weight) && isfinite(*weight);
+		if (!is_number || *weight < 0)
+			return reason_set(reason, STATUS_EARGUMENT,
+			                  "'%.40s' is not a valid weight: pass numbers of 0 or more, such as 3,1", text);
+		total += (long double)*weight;
+		list = begin + bytes + 1;
+	}
+	if (total == 0)
+		return reason_set(reason, STATUS_EARGUMENT, "all weights are 0: at least one must be greater");
+	for (uint32_t i = 0; i < parts->count; i++)
+		parts->items[i].weight = (double)((long double)parts->items[i].weight / total);
+	return 0;
+}
+
 static int shape_read(const struct emad_merge_options *options, enum merge_shape *ret_shape, struct reason *reason)
 {
-	const char *shape = options->shape ? options->shape : merge_shape_name(MERGE_LINEAR);
+	const char *shape = options->shape && !ratio_of(options) ? options->shape : merge_shape_name(MERGE_LINEAR);
 
 	if (merge_shape_parse(shape, ret_shape))
 		return 0;
@@ -188,8 +257,9 @@ static int options_check(const char *const *paths, size_t path_count, const stru
 	return code ? code : sum_request_check(&request, reason);
 }
 
-int merge_parts(struct parts *parts, struct merge_output output, const struct emad_merge_options *options,
-                struct emad_sum **ret_sum, struct reason *reason)
+/* As merge_parts, after a ratio has been applied. */
+static int parts_sum(struct parts *parts, struct merge_output output, const struct emad_merge_options *options,
+                     struct emad_sum **ret_sum, struct reason *reason)
 {
 	const bool is_by_step = parts_sort(parts);
 	char schedule[SCHEDULE_BYTES];
@@ -204,8 +274,11 @@ int merge_parts(struct parts *parts, struct merge_output output, const struct em
 
 	if (code)
 		return code;
-	code = parts_weigh(parts, shape);
-	snprintf(schedule, sizeof(schedule), "merge:shape=%s,n=%u", merge_shape_name(shape), parts->count);
+	if (!ratio_of(options))
+		code = parts_weigh(parts, shape);
+	merge_check_repeats(parts);
+	snprintf(schedule, sizeof(schedule), "merge:shape=%s,n=%u",
+	         ratio_of(options) ? MERGE_RATIO_NAME : merge_shape_name(shape), parts->count);
 	if (code == 0)
 		code = sum_make(&request, output.path, ret_sum, reason);
 	if (code == 0 && ret_sum)
@@ -213,11 +286,37 @@ int merge_parts(struct parts *parts, struct merge_output output, const struct em
 	return code;
 }
 
+int merge_parts(struct parts *parts, struct merge_output output, const struct emad_merge_options *options,
+                struct emad_sum **ret_sum, struct reason *reason)
+{
+	const int code = ratio_of(options) ? ratio_apply(parts, ratio_of(options), reason) : 0;
+
+	return code ? code : parts_sum(parts, output, options, ret_sum, reason);
+}
+
 int merge_write(const struct blend *blend, const char *path, uint64_t *ret_file_bytes, struct reason *reason)
 {
 	const int code = merge_quantized_check(blend, reason);
 
 	return code ? code : blend_write(blend, path, ret_file_bytes, reason);
+}
+
+static int files_add(struct parts *parts, const char *const *paths, size_t path_count, struct reason *reason)
+{
+	const bool is_sampled = !merge_is_series(paths, path_count);
+	int code = 0;
+
+	for (size_t i = 0; i < path_count && code == 0; i++) {
+		code = parts_add(parts, paths[i], reason);
+		if (code == -EISDIR)
+			reason_set(reason, code,
+			           "%s is a directory: pass the files in it. To merge Hugging Face directories, pass only "
+			           "directories to 'emactl merge'",
+			           input_file_name(paths[i]));
+		if (code == 0)
+			code = merge_check_file(parts, paths[i], is_sampled, reason);
+	}
+	return code;
 }
 
 int emad_merge(const char *const *paths, size_t path_count, const char *output,
@@ -231,8 +330,8 @@ int emad_merge(const char *const *paths, size_t path_count, const char *output,
 	if (!options)
 		options = &DEFAULTS;
 	code = options_check(paths, path_count, options, &reason);
-	for (size_t i = 0; i < path_count && code == 0; i++)
-		code = parts_add(&parts, paths[i], &reason);
+	if (code == 0)
+		code = files_add(&parts, paths, path_count, &reason);
 	if (code == 0)
 		code = merge_parts(&parts, (struct merge_output){output, merge_write}, options, ret_sum, &reason);
 	parts_finish(&parts);
@@ -257,11 +356,13 @@ int emad_merge_plan(const char *const *paths, const uint64_t *steps, size_t path
 		};
 		code = parts.items[i].path ? 0 : -ENOMEM;
 	}
+	if (code == 0 && ratio_of(&options))
+		code = ratio_apply(&parts, ratio_of(&options), &reason);
 	/* Several checkpoints may be of one epoch. The numbers in their paths then decide. */
 	if (code == 0 && steps && is_numbered(&parts))
 		qsort(parts.items, parts.count, sizeof(*parts.items), by_path);
 	if (code == 0)
-		code = merge_parts(&parts, (struct merge_output){0}, &options, ret_sum, &reason);
+		code = parts_sum(&parts, (struct merge_output){0}, &options, ret_sum, &reason);
 	parts_finish(&parts);
 	return error_report(code, &reason);
 }

@@ -6,6 +6,10 @@
 #include "client/stored/parts.h"
 #include "client/sums/blend.h"
 
+/* The shape "weights:3,1" gives the caller's own ratio. */
+#define MERGE_RATIO_NAME "weights"
+#define MERGE_RATIO_PREFIX MERGE_RATIO_NAME ":"
+
 /* Where a merge goes. */
 struct merge_output {
 	const char *path; /* NULL: nothing is written */
@@ -19,6 +23,9 @@ int merge_parts(struct parts *parts, struct merge_output output, const struct em
 
 /* As blend_write, and refuses quantized weights that differ between the inputs: STATUS_EMANIFEST. */
 blend_writer merge_write;
+
+/* Whether the paths differ only in numbers, so that none is an alias such as "last". */
+bool merge_is_series(const char *const *paths, size_t path_count);
 
 /* Whether steps or numbers in the paths have decided the order of a merge, and not only the caller. */
 bool merge_is_ordered(const struct emad_sum *sum);

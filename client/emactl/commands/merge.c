@@ -1,11 +1,12 @@
 /*
- * merge: makes one file or directory of the checkpoints of a training with a constant learning rate.
+ * merge: averages checkpoints into one file or directory.
  */
 #include "client/emactl/emactl.h"
 
 #include "client/emactl/commands/sum_report.h"
 #include "client/emactl/files/folder_merge.h"
 #include "client/emactl/files/foreign_file.h"
+#include "client/emactl/files/kept_files.h"
 #include "client/emactl/files/torch_file.h"
 #include "client/emactl/files/torch_merge.h"
 #include "client/emactl/terminal/file_progress.h"
@@ -15,20 +16,22 @@
 
 #include <errno.h>
 #include <stdio.h>
+#include <stdlib.h>
 #include <string.h>
 #include <sys/stat.h>
 #include <unistd.h>
 
-enum { MERGE_SHAPE, MERGE_OUTPUT, MERGE_DTYPE, MERGE_KEY, MERGE_DRY_RUN };
+enum { MERGE_SHAPE, MERGE_WEIGHTS, MERGE_OUTPUT, MERGE_DTYPE, MERGE_KEY, MERGE_DRY_RUN };
 
 enum { FILE_COUNT_MAX = 10000 };
 
 static const struct command_option MERGE_OPTIONS[] = {
-	[MERGE_SHAPE] = {"shape", 0, "SHAPE", "of the decay: linear, minus-sqrt or uniform (default: linear)"},
+	[MERGE_SHAPE] = {"shape", 0, "SHAPE", "linear, minus-sqrt or uniform (default: linear)"},
+	[MERGE_WEIGHTS] = {"weights", 0, "LIST", "your own ratio, such as 3,1: one number for each FILE"},
 	[MERGE_OUTPUT] = {"output", 'o', "FILE", "the file to write or replace, or a new directory (required)"},
 	[MERGE_DTYPE] = {"dtype", 'd', "DTYPE", "f64, f32, f16, bf16, f8_e4m3 or f8_e5m2 (default: as in the files)"},
 	[MERGE_KEY] = {"key", 'k', "PATH", "average only this part of PyTorch's checkpoints, as state_dict_ema"},
-	[MERGE_DRY_RUN] = {"dry-run", 'n', NULL, "only show the weights, write nothing"},
+	[MERGE_DRY_RUN] = {"dry-run", 'n', NULL, "only show each checkpoint's share, write nothing"},
 	{0},
 };
 
@@ -44,17 +47,38 @@ static const char *inputs_word(const struct emactl *emactl)
 	return is_directory(emactl->arguments[0]) ? "directories" : "files";
 }
 
-/* Warns of the newest checkpoint's files of weights that the result lacks, and returns their paths. */
-static json_t *omitted_tell(const struct emactl *emactl, const struct sum_report *report)
+/* Adds a warning for each file of the newest directory that was not averaged. Returns those that the result lacks. */
+static json_t *warn_unmerged(const struct sum_report *report, json_t *warnings)
 {
-	json_t *paths = json_array(), *path;
+	static const char ADVICE[] = "If it has weights that you need, merge that file of each checkpoint separately";
+	json_t *omitted = json_array(), *copied = json_array(), *path;
 	size_t index;
 
 	if (report->file && is_directory(report->file))
-		folder_merge_omitted(report->sum->parts[report->sum->part_count - 1].path, report->file, paths);
-	json_array_foreach(paths, index, path)
-		output_note(emactl, "warning: %s was not merged, and is not in the result", json_string_value(path));
-	return paths;
+		folder_merge_unmerged(report->sum->parts[report->sum->part_count - 1].path, report->file, omitted, copied);
+	json_array_foreach(omitted, index, path)
+		json_array_append_new(warnings, json_sprintf("%s was not merged, and is not in the result. %s",
+		                                             json_string_value(path), ADVICE));
+	json_array_foreach(copied, index, path)
+		json_array_append_new(warnings, json_sprintf("%s was copied to the result, not averaged. %s",
+		                                             json_string_value(path), ADVICE));
+	json_decref(copied);
+	return omitted;
+}
+
+/* Returns a new array of the warnings of the Python package and of the library. */
+static json_t *warnings_of(const struct emad_sum *sum, const json_t *torch)
+{
+	json_t *warnings = json_array();
+
+	json_array_extend(warnings, json_object_get(torch, "warnings"));
+	for (const char *line = emad_sum_warning(sum); *line;) {
+		const size_t bytes = strcspn(line, "\n");
+
+		json_array_append_new(warnings, json_stringn(line, bytes));
+		line += bytes + (line[bytes] == '\n');
+	}
+	return warnings;
 }
 
 static void order_note(const struct emactl *emactl, const struct emad_sum *sum)
@@ -82,13 +106,14 @@ static void averaged_print(const json_t *averaged)
 static int merge_report(const struct emactl *emactl, const char *shape, const struct sum_report *report, json_t *torch)
 {
 	const struct emad_sum *sum = report->sum;
-	json_t *omitted = omitted_tell(emactl, report), *warning;
-	json_t *averaged = json_object_get(torch, "averaged"), *warnings = json_object_get(torch, "warnings");
+	json_t *warnings = warnings_of(sum, torch), *omitted = warn_unmerged(report, warnings);
+	json_t *averaged = json_object_get(torch, "averaged"), *warning;
 	size_t index;
 	int status;
 
 	if (emactl->is_json) {
-		json_t *answer = json_pack("{s:o, s:b, s:o, s:O*, s:O*}", "shape", answer_text(shape), "is_by_step",
+		const char *name = emactl->values[MERGE_WEIGHTS] ? MERGE_RATIO_NAME : shape;
+		json_t *answer = json_pack("{s:o, s:b, s:o, s:O*, s:o}", "shape", answer_text(name), "is_by_step",
 		                           sum->is_by_step, "omitted", omitted, "averaged", averaged, "warnings", warnings);
 
 		return output_answer(emactl, sum_report_add(answer, report, false));
@@ -96,6 +121,7 @@ static int merge_report(const struct emactl *emactl, const char *shape, const st
 	json_decref(omitted);
 	json_array_foreach(warnings, index, warning)
 		output_note(emactl, "warning: %s", json_string_value(warning));
+	json_decref(warnings);
 	if (emactl->is_quiet && report->file)
 		return 0;
 	status = sum_report_table(emactl, report, false);
@@ -149,7 +175,8 @@ static int torch_make(const struct emactl *emactl, const struct emad_merge_optio
 static int merge_make(const struct emactl *emactl, const struct emad_merge_options *wanted)
 {
 	struct emad_merge_options options = *wanted;
-	struct sum_report report = {.file = emactl->values[MERGE_DRY_RUN] ? NULL : emactl->values[MERGE_OUTPUT]};
+	const char *output = emactl->values[MERGE_OUTPUT];
+	struct sum_report report = {.file = emactl->values[MERGE_DRY_RUN] ? NULL : output};
 	const char *const *paths = (const char *const *)emactl->arguments;
 	__typeof__(emad_merge) *const merge = is_directory(paths[0]) ? folder_merge : emad_merge;
 	struct emad_sum *sum = NULL;
@@ -160,6 +187,13 @@ static int merge_make(const struct emactl *emactl, const struct emad_merge_optio
 	code = merge(paths, emactl->argument_count, NULL, &options, &sum);
 	if (code)
 		return output_library_error(emactl, code);
+	if (merge == folder_merge && output && kept_files_is_weights(output)) {
+		emad_sum_free(sum);
+		return output_error(emactl, EMAD_EARGUMENT,
+		                    "directories are merged into a directory, but %s is the name of a file: use -o %.*s, or "
+		                    "pass the files in the directories",
+		                    output, (int)(strrchr(output, '.') - output), output);
+	}
 	order_note(emactl, sum);
 	if (foreign_file_is_part(paths[0]) && report.file && !foreign_file_is_part(report.file))
 		output_note(emactl, "%s is one of several files of a model: pass the directories to merge all of it", paths[0]);
@@ -186,10 +220,10 @@ static int merge_make(const struct emactl *emactl, const struct emad_merge_optio
 	return status;
 }
 
-static int merge_run(struct emactl *emactl)
+static int merge_with_shape(const struct emactl *emactl, const char *shape)
 {
-	const char *output = emactl->values[MERGE_OUTPUT], *shape = emactl->values[MERGE_SHAPE];
-	struct emad_merge_options options = {.shape = shape ? shape : "linear", .dtype = emactl->values[MERGE_DTYPE]};
+	const char *output = emactl->values[MERGE_OUTPUT];
+	struct emad_merge_options options = {.shape = shape, .dtype = emactl->values[MERGE_DTYPE]};
 	int status;
 
 	if (!emactl->values[MERGE_DRY_RUN] && (!output || !*output))
@@ -208,16 +242,35 @@ static int merge_run(struct emactl *emactl)
 	return status ? status : merge_make(emactl, &options);
 }
 
+static int merge_run(struct emactl *emactl)
+{
+	const char *shape = emactl->values[MERGE_SHAPE], *weights = emactl->values[MERGE_WEIGHTS];
+	char *ratio;
+	int status;
+
+	if (!weights)
+		return merge_with_shape(emactl, shape ? shape : "linear");
+	if (shape)
+		return output_error(emactl, EMAD_EARGUMENT,
+		                    "--weights and --shape both set the checkpoints' shares: pass only one of them");
+	if (asprintf(&ratio, MERGE_RATIO_PREFIX "%s", weights) < 0)
+		return output_error(emactl, -ENOMEM, "not enough memory to read --weights");
+	status = merge_with_shape(emactl, ratio);
+	free(ratio);
+	return status;
+}
+
 const struct command COMMAND_MERGE = {
 	.name = "merge",
 	.arguments = "FILE...",
 	.argument_count_min = 1,
 	.argument_count_max = FILE_COUNT_MAX,
 	.summary = "average checkpoints",
-	.text = "Merges the checkpoints of a run with a constant learning rate, as if the learning rate had decayed over\n"
-		"them. FILEs are safetensors files or PyTorch's checkpoints with the same tensors. If all files say of\n"
-		"which step they are, or if their names differ only in numbers, emactl sorts them by that: step-800 comes\n"
-		"before step-1000. Otherwise name the oldest first. --shape says how the learning rate falls:\n"
+	.text = "Averages the weights of checkpoints: safetensors files or PyTorch's checkpoints with the same tensors.\n"
+		"If all files store their epoch or step, or if their names differ only in numbers, emactl sorts them by\n"
+		"that: step-800 comes before step-1000. Otherwise name the oldest first.\n"
+		"\nThe default is the plain mean. --weights gives your own ratio, in the order of the command line, and is\n"
+		"scaled to a sum of 1. --shape instead imitates a learning rate that decays over the checkpoints:\n"
 		"  linear      as 1-x, which gives the plain mean\n"
 		"  minus-sqrt  as 1-sqrt(x): older checkpoints weigh more\n"
 		"  uniform     the plain mean\n"
@@ -230,16 +283,16 @@ const struct command COMMAND_MERGE = {
 		"\nFILEs may instead be directories of Hugging Face models or PEFT adapters, with any number of safetensors\n"
 		"files each. The result is then a directory like the newest, with its configuration, tokenizer and dtypes,\n"
 		"and without the optimizer's files. It appears whole or not at all. A warning names each file of weights\n"
-		"that is left out: those in other formats or in subdirectories, and second copies of the model.\n"
+		"that is not averaged, such as those in other formats or in subdirectories.\n"
 		"\nJSON: one object: shape, is_by_step, step, file (null when none was written), file_bytes,\n"
-		"elapsed_us, parts (file, profile, step, weight; oldest first), omitted (the files left out).\n"
-		"For PyTorch's checkpoints also averaged (key, tensors) and warnings.\n",
+		"elapsed_us, parts (file, profile, step, weight; oldest first), omitted (the files left out), warnings.\n"
+		"For PyTorch's checkpoints also averaged (key, tensors).\n",
 	.options = MERGE_OPTIONS,
 	.examples = "  emactl merge --shape minus-sqrt step-*.safetensors -o merged.safetensors\n"
 		    "  emactl merge epoch=*.ckpt -o merged.ckpt\n"
 		    "  emactl merge checkpoint-*.pth.tar --key state_dict_ema -o ema.safetensors\n"
 		    "  emactl merge out/checkpoint-* -o merged\n"
-		    "  emactl merge a.safetensors b.safetensors --dry-run\n",
+		    "  emactl merge a.safetensors b.safetensors --weights 3,1 --dry-run\n",
 	.exits = "  0   written\n"
 		 "  64  the command line is wrong\n"
 		 "  65  a file does not fit: damaged, NaN in it, other or quantized tensors\n"

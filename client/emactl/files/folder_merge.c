@@ -5,9 +5,12 @@
 #include "client/emactl/files/folder_merge.h"
 
 #include "client/connection/error.h"
+#include "client/emactl/files/foreign_file.h"
 #include "client/emactl/files/new_folder.h"
 #include "client/emactl/files/weights_folder.h"
 #include "client/sums/merge.h"
+#include "client/sums/merge_check.h"
+#include "proto/util/name.h"
 
 #include <dirent.h>
 #include <errno.h>
@@ -84,8 +87,19 @@ static int tensors_check(const struct weights_folder *folder, const struct weigh
 	return code;
 }
 
+static int files_check(struct parts *parts, const struct weights_folder *folder, bool is_sampled, struct reason *reason)
+{
+	int code = 0;
+
+	for (uint32_t i = 0; i < folder->part_count && !code; i++)
+		code = merge_check_file(parts, folder->parts[i].path, is_sampled, reason);
+	for (uint32_t i = 0; i < folder->component_count && !code; i++)
+		code = files_check(parts, folder->components[i], is_sampled, reason);
+	return code;
+}
+
 /* Adds a checkpoint to the parts. Its first file tells the step, if any does. */
-static int part_add(struct parts *parts, const struct weights_folder *folder, struct reason *reason)
+static int part_add(struct parts *parts, const struct weights_folder *folder, bool is_sampled, struct reason *reason)
 {
 	const struct weights_folder *first = folder->part_count > 0 ? folder : folder->components[0];
 	const int code = parts_add(parts, first->parts[0].path, reason);
@@ -99,17 +113,18 @@ static int part_add(struct parts *parts, const struct weights_folder *folder, st
 		bytes--;
 	path = parts->items[parts->count - 1].path;
 	path[bytes] = '\0';
-	return 0;
+	return files_check(parts, folder, is_sampled, reason);
 }
 
 /* Makes a part of each directory, and checks that all have the tensors of the first one, and no others. */
 static int parts_collect(const char *const *paths, size_t path_count, struct parts *parts, struct reason *reason)
 {
+	const bool is_sampled = !merge_is_series(paths, path_count);
 	struct weights_folder *first = NULL;
 	int code = weights_folder_open_checkpoint(paths[0], &first, reason);
 
 	if (!code)
-		code = part_add(parts, first, reason);
+		code = part_add(parts, first, is_sampled, reason);
 	for (size_t i = 1; i < path_count && !code; i++) {
 		struct weights_folder *folder = NULL;
 
@@ -119,7 +134,7 @@ static int parts_collect(const char *const *paths, size_t path_count, struct par
 		if (!code)
 			code = tensors_check(folder, first, reason);
 		if (!code)
-			code = part_add(parts, folder, reason);
+			code = part_add(parts, folder, is_sampled, reason);
 		weights_folder_close(folder);
 	}
 	weights_folder_close(first);
@@ -302,7 +317,7 @@ static int model_filter(const struct dirent *entry)
 	return kept_files_is_of_model(entry->d_name);
 }
 
-void folder_merge_omitted(const char *checkpoint, const char *merged, json_t *paths)
+void folder_merge_unmerged(const char *checkpoint, const char *merged, json_t *omitted, json_t *copied)
 {
 	struct dirent **entries = NULL;
 	const int count = scandir(checkpoint, &entries, model_filter, alphasort);
@@ -317,9 +332,11 @@ void folder_merge_omitted(const char *checkpoint, const char *merged, json_t *pa
 		else if (asprintf(&to, "%s/%s", merged, name) < 0)
 			to = NULL;
 		else if (lstat(from, &facts) == 0 && S_ISDIR(facts.st_mode))
-			folder_merge_omitted(from, to, paths);
+			folder_merge_unmerged(from, to, omitted, copied);
 		else if ((kept_files_is_weights(name) || kept_files_has_weights(from)) && access(to, F_OK) < 0)
-			json_array_append_new(paths, answer_text(from));
+			json_array_append_new(omitted, answer_text(from));
+		else if (foreign_file_is_pickled(from) || name_ends(name, ".npy"))
+			json_array_append_new(access(to, F_OK) < 0 ? omitted : copied, answer_text(from));
 		free(from);
 		free(to);
 		free(entries[i]);

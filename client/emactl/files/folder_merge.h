@@ -15,7 +15,8 @@ int folder_merge(const char *const *paths, size_t path_count, const char *output
 		 const struct emad_merge_options *options, struct emad_sum **ret_sum);
 
 /*
- * Appends to an array the path of each file of weights in or below a checkpoint that the merged directory
- * does not have, such as those in other formats. The training's state does not count.
+ * Appends the paths of the files in or below a checkpoint that may hold weights, and were not averaged, to two arrays.
+ * omitted: the merged directory does not have them. copied: it has them unchanged, as it has the states of objects that
+ * are registered with Accelerate. The training's state does not count.
  */
-void folder_merge_omitted(const char *checkpoint, const char *merged, json_t *paths);
+void folder_merge_unmerged(const char *checkpoint, const char *merged, json_t *omitted, json_t *copied);

@@ -21,8 +21,7 @@
 static const char PROGRAM[] = "import importlib, sys; sys.path[:] = [folder for folder in sys.path if folder]; "
 			      "sys.exit(importlib.import_module(sys.argv.pop(1)).main())";
 
-static const char INSTALL[] = "it is read by emad's Python package with PyTorch, which python3 does not find here: activate the "
-			      "environment that you train in, or run \"pip install 'client/python[migrate]'\" in emad's source directory";
+static const char INSTALL[] = "reading it needs emad's Python package and PyTorch, which python3 does not find: " FOREIGN_FILE_INSTALL;
 
 /*
  * PyTorch's own files begin as zip archives do, or as pickles of protocol 2 and later. The size of a safetensors header may look

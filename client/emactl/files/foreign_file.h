@@ -13,6 +13,11 @@
 #include <stdio.h>
 #include <sys/types.h>
 
+/* What to do if python3 lacks emad's package, or one that it needs. */
+#define FOREIGN_FILE_INSTALL \
+	"install them with \"pip install 'client/python[migrate]'\" in emad's source directory, or activate the " \
+	"environment that has them"
+
 struct foreign_file {
 	pid_t reader;       /* 0: none runs */
 	FILE *said;         /* owned; what the reader writes to standard error */

@@ -98,9 +98,9 @@ int torch_file_check(const struct emactl *emactl, const char *path)
 	}
 	if (code == -EOPNOTSUPP)
 		return output_error(emactl, EMAD_EARGUMENT,
-				    "%s is written with emad's Python package and PyTorch, which python3 does not find "
-				    "here: activate the environment that you train in, or use -o %.*s.safetensors",
-				    path, (int)(strrchr(path, '.') - path), path);
+				    "writing %s needs emad's Python package and PyTorch, which python3 does not find: "
+				    "%s. -o %.*s.safetensors needs neither",
+				    path, FOREIGN_FILE_INSTALL, (int)(strrchr(path, '.') - path), path);
 	return code ? output_error(emactl, code, "%s: %s", path, python.sentence) : 0;
 }
 

@@ -35,6 +35,15 @@ bool torch_merge_is(const char *const *paths, size_t path_count)
 	return false;
 }
 
+/* If steps restart in each epoch, the plan was made from ranks. The report shows the steps that the files have. */
+static void steps_restore(struct emad_sum *sum, const json_t *shown)
+{
+	struct emad_sum_part *parts = (struct emad_sum_part *)(uintptr_t)sum->parts;
+
+	for (size_t i = 0; i < sum->part_count && i < json_array_size(shown); i++)
+		sum->step = parts[i].step = (uint64_t)json_integer_value(json_array_get(shown, i));
+}
+
 static int sum_of(const struct torch_merge *request, const json_t *answer, struct emad_sum **ret_sum)
 {
 	const json_t *found = json_object_get(answer, "steps");
@@ -47,8 +56,10 @@ static int sum_of(const struct torch_merge *request, const json_t *answer, struc
 		steps[i] = (uint64_t)json_integer_value(json_array_get(found, i));
 	code = emad_merge_plan(request->paths, json_is_array(found) ? steps : NULL, request->path_count, request->shape,
 			       ret_sum);
-	if (!code)
+	if (!code) {
+		steps_restore(*ret_sum, json_object_get(answer, "shown_steps"));
 		(*ret_sum)->file_bytes = (uint64_t)json_integer_value(json_object_get(answer, "file_bytes"));
+	}
 	free(steps);
 	return code;
 }
@@ -76,8 +87,8 @@ int torch_merge_run(const struct torch_merge *request, struct file_progress *cop
 	free(words);
 	if (code == -EOPNOTSUPP)
 		return reason_set(reason, code,
-				  "PyTorch's checkpoints are merged by emad's Python package with NumPy, which python3 "
-				  "does not find here: activate the environment that you train in");
+				  "merging PyTorch's checkpoints needs emad's Python package and NumPy, which python3 "
+				  "does not find: " FOREIGN_FILE_INSTALL);
 	if (code)
 		return code;
 	code = sum_of(request, answer, ret_sum);

@@ -8,6 +8,7 @@
 #include <dirent.h>
 #include <errno.h>
 #include <fcntl.h>
+#include <fnmatch.h>
 #include <limits.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -16,6 +17,7 @@
 
 static const char INDEX_SUFFIX[] = ".safetensors.index.json", SUFFIX[] = ".safetensors";
 static const char INDEX_USUAL[] = "model.safetensors.index.json";
+static const char PASS_FILES[] = "pass the files that have the weights, such as DIR/*.pt, or the subdirectories that do";
 
 static bool has_file(const struct weights_folder *folder, const char *name)
 {
@@ -127,18 +129,20 @@ static int parts_by_name(struct weights_folder *folder, struct dirent *const *en
 			code = part_add(folder, name, reason);
 	}
 	if (!code && folder->part_count == 0)
-		code = reason_set(reason, -ENOENT,
-		                  "%s has no safetensors file: pass a directory that save_pretrained wrote",
-		                  input_file_name(folder->path));
+		code = reason_set(reason, -ENOENT, "%s has no safetensors file: %s", input_file_name(folder->path),
+		                  folder->is_merged ? PASS_FILES : "pass a directory that save_pretrained wrote");
 	return code;
 }
 
-/* Whether a folder without an index has its model in one file, and that is neither of these two. */
+/* Whether a folder without an index has its model in one file, and these two do not compete to be that file. */
 static bool are_beside_model(const struct weights_folder *folder, const struct weights_part *a, const struct weights_part *b)
 {
 	static const char MODEL[] = "model.safetensors"; /* also the end of diffusers' and PEFT's names */
 	bool has_model = false;
 
+	/* Accelerate saves a second model, such as an EMA, as model_1.safetensors. A merge gives each its own mean. */
+	if (folder->is_merged && has_file(folder, MODEL) && fnmatch("model_[1-9].safetensors", b->name, 0) == 0)
+		return true;
 	for (uint32_t i = 0; i < folder->part_count && !folder->index; i++)
 		has_model |= strstr(folder->parts[i].name, MODEL) != NULL;
 	return has_model && !strstr(a->name, MODEL) && !strstr(b->name, MODEL);
@@ -162,9 +166,11 @@ static int twins_refuse(struct weights_folder *folder, uint32_t first, struct re
 					continue;
 				}
 				return reason_set(reason, STATUS_ECORRUPT,
-				                  "tensor '%.80s' is in two files, %.80s and %.80s: leave one of them in %s",
+				                  "tensor '%.80s' is in two files, %.80s and %.80s, of %s: %s",
 				                  contents->entries[k].name, folder->parts[before].name, folder->parts[i].name,
-				                  input_file_name(folder->path));
+				                  input_file_name(folder->path),
+				                  folder->is_merged ? "pass the files to average, not their directory"
+				                                    : "copy one model's files to a new directory, and pass that");
 			}
 		}
 	}
@@ -271,6 +277,7 @@ static int component_add(struct weights_folder *pipeline, const char *name, stru
 	}
 	pipeline->components[pipeline->component_count++] = component;
 	component->is_component = true;
+	component->is_merged = pipeline->is_merged;
 	code = folder_fill(component, &why);
 	return code == 0 || (code == -ENOENT && component->part_count == 0) ? 0 : reason_set(reason, code, "%s", why.text);
 }
@@ -397,7 +404,7 @@ static int mergeable_check(struct weights_folder *folder, struct reason *reason)
 		return reason_set(reason, STATUS_EARGUMENT, "%s has quantized weights, which cannot be averaged: merge first, then quantize",
 		                  input_file_name(folder->path));
 	if (folder->part_count == 0 && folder->component_count == 0)
-		return reason_set(reason, -ENOENT, "%s has no safetensors file", input_file_name(folder->path));
+		return reason_set(reason, -ENOENT, "%s has no safetensors file: %s", input_file_name(folder->path), PASS_FILES);
 	for (uint32_t i = 0; i < folder->component_count && !code; i++)
 		code = mergeable_check(folder->components[i], reason);
 	return code;
@@ -407,8 +414,11 @@ static int checkpoint_fill(struct weights_folder *folder, struct reason *reason)
 {
 	int code;
 
-	folder->may_have_twins = true;
+	folder->may_have_twins = folder->is_merged = true;
 	code = model_fill(folder, reason);
+	if (code == -ENOTDIR)
+		return reason_set(reason, code, "%s is not a directory: pass only directories, or only files",
+		                  input_file_name(folder->path));
 	if (!code && !folder->components && has_file(folder, "modules.json"))
 		code = pipeline_fill(folder, reason);
 	if (!code)

@@ -47,7 +47,8 @@ def _merge(mode: str, output: str, shape: str, dtype: str, key: str, *paths: str
 
     size = merged.write("merged", on_progress) if mode == "write" else 0
     return {
-        "steps": merged.steps,
+        "steps": merged.sort_keys,
+        "shown_steps": [share.step for share in merged.shares],
         "averaged": [{"key": _printable(key), "tensors": count} for key, count in merged.selection.counts.items()],
         "warnings": list(map(_printable, merged.warnings)),
         "file_bytes": size,

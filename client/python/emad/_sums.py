@@ -95,29 +95,42 @@ def merge(
     paths: Iterable[Path],
     output: Optional[Path],
     *,
-    shape: str = "linear",
+    shape: Optional[str] = None,
+    weights: Optional[Iterable[float]] = None,
     profile: Optional[str] = None,
     dtype: Optional[str] = None,
     key: str = "",
     progress: Optional[Progress] = None,
 ) -> Sum:
-    """Merges checkpoints of a run with a constant learning rate, as if the learning rate had decayed over them.
+    """Averages the weights of checkpoints.
 
     paths: safetensors files, files of torch.save, or directories of torch.distributed.checkpoint, with the same
     tensors, oldest first. Where all of them store a step, or their names differ only in numbers, they are put in that
     order. None of their code is run.
     output: as for posthoc. For files of torch.save it is a copy of the newest one, with the mean in the place of each
     copy of the weights; a name that ends in .safetensors gets the weights alone, and only then does dtype apply.
-    shape: of the decay: "linear" (which comes out as the mean), "minus-sqrt", "uniform" (the mean).
+    shape: the learning rate decay to imitate: "linear" (the default) and "uniform" give the plain mean, and
+    "minus-sqrt" weighs older checkpoints more.
+    weights: your own ratio instead of a shape, such as [3, 1]: one number for each path, in the order of `paths`. They
+    must not be negative, and are scaled to a sum of 1.
     key: the only part of PyTorch's checkpoints to average, such as "state_dict_ema". By default all parts that hold
     weights are averaged, and the logger "emad" names them at level INFO.
     profile ("merged"), dtype, progress: as for posthoc.
 
-    A `ResumeWarning` says what was not averaged, and what a training that resumes from the result would lose.
+    A `ResumeWarning` says what was not averaged, which step counts several times, and what to do before you use the
+    result.
 
     "WSM: Decay-Free Learning Rate Schedule via Checkpoint Merging for LLM Pre-training".
     """
     paths = [paths] if isinstance(paths, (str, bytes, os.PathLike)) else list(paths)
+    if weights is not None:
+        if shape is not None:
+            raise ArgumentError("weights= and shape= both set the checkpoints' shares: pass only one of them")
+        if isinstance(weights, (str, bytes)):
+            raise TypeError(f"weights is {type(weights).__name__}; a list of numbers is accepted")
+        shape = "weights:" + ",".join(repr(float(weight)) for weight in weights)
+    elif shape is None:
+        shape = "linear"
     if any(is_torch_checkpoint(_as_path(path)) for path in paths):
         return _merge_torch(paths, output, shape, profile, dtype, key, progress)
     if key:

@@ -194,7 +194,8 @@ def laid_out(values, chance):
 
 @pytest.mark.parametrize("seed", range(8))
 def test_any_dtype_and_layout_gives_the_mean_and_touches_nothing_else(seed, monkeypatch):
-    monkeypatch.setattr(tensor_means, "_PIECE_ELEMENTS", 40)
+    monkeypatch.setattr(tensor_means, "_PIECE_ELEMENTS", 40 if seed % 3 else 3)
+    monkeypatch.setattr(tensor_means, "_GAP_ELEMENTS", seed // 2)
     chance = random.Random(seed)
     dtypes = [torch.float64, torch.float32, torch.float16, torch.bfloat16, torch.int64, torch.bool]
     outputs = ["merged.pt", "merged.safetensors"] if seed < 6 else ["merged.pt"]
@@ -216,6 +217,21 @@ def test_any_dtype_and_layout_gives_the_mean_and_touches_nothing_else(seed, monk
     for number in range(len(kinds)):
         merged["model"][f"p{number}"].copy_(states[-1]["model"][f"p{number}"])
     torch.testing.assert_close(merged["optimizer"], states[-1]["optimizer"], rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("output", ["merged.pt", "merged.safetensors"])
+@pytest.mark.parametrize("shape", [(300, 200), (5000, 12), (12, 5000), (40, 50, 30)])
+def test_transposed_weights_are_read_about_once(shape, output, monkeypatch):
+    axes, sizes, pread = list(reversed(range(len(shape)))), [], os.pread
+    states = [{"weight": torch.randn(shape)}, {"weight": torch.randn(shape[::-1]).permute(axes)}]
+    files = save(states)
+    monkeypatch.setattr(tensor_means, "_PIECE_ELEMENTS", 1 << 12)
+    monkeypatch.setattr(os, "pread", lambda file, size, offset: sizes.append(size) or pread(file, size, offset))
+    emad.merge(files, output)
+    assert_mean(load(output), states)
+    expected = 3 if output.endswith(".pt") else 2  # A copy is read back for its checksums.
+    assert sum(sizes) / os.path.getsize(files[0]) == pytest.approx(expected, rel=0.1)
+    assert sum(sizes) / len(sizes) > 100
 
 
 def test_a_dtype_converts_the_weights_alone():
@@ -385,6 +401,11 @@ def test_a_state_of_emads_resumes_with_the_mean_and_its_count_or_the_merge_warns
         updates, found = read(name)
     assert_mean(found, [one for _, one in values[2:]])
     assert updates == values[-1][0] or any("count of updates" in str(one.message) for one in warned)
+    emad.merge(["2.pt", "3.pt"], "advised.pt", key="model")
+    with getattr(emad.torch, kind)(*given(net), **options, name=f"{name}-advised", url=daemon.url) as ema:
+        ema.load_state_dict(load("advised.pt")["ema"])
+        ema.flush()
+        assert read(ema.name)[0] == values[-1][0]
 
 
 def test_emactl_reports_the_order_and_the_parts(run):
@@ -417,7 +438,7 @@ def test_emactl_notes_a_missing_order_and_exits_by_the_cause(run):
     }.items():
         done = run("merge", *files, *arguments)
         assert done.returncode == status and "partial" not in done.stderr, done.stderr
-    assert "activate the environment" in run("merge", *files, "-n", EMAD_PYTHON="/nowhere/python3").stderr
+    assert "pip install" in run("merge", *files, "-n", EMAD_PYTHON="/nowhere/python3").stderr
     assert set(os.listdir()) == before
 
 
@@ -522,4 +543,4 @@ def test_distributed_checkpoints_run_no_code_and_must_be_whole(dcp, tmp_path):
     os.truncate(data, data.stat().st_size - 1)
     assert_refused(["a", "b"], emad.CorruptError, "cut short", "other.safetensors", key="model")
     os.remove("a/.metadata")
-    assert_refused(["a", "b"], emad.CorruptError, "no finished checkpoint", "other.safetensors", key="model")
+    assert_refused(["a", "b"], emad.CorruptError, "has no .metadata", "other.safetensors", key="model")

@@ -11,11 +11,15 @@ import collections
 import functools
 import pickle
 import types
-from collections.abc import Iterator, Mapping
+import zipfile
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from typing_extensions import Self
+
+_SEARCHED_BYTES = 1 << 20
 
 
 def _new(kind: Any, *_: Any) -> Any:
@@ -98,13 +102,39 @@ class Unpickler(pickle.Unpickler):
         return _husk_class(module, name)
 
 
+def _seems_intact(path: Path) -> bool:
+    """Returns whether a file's pickle has the right checksum or, if it has none, is one of dill or cloudpickle."""
+    try:
+        with open(path, "rb") as file:
+            first = file.read(_SEARCHED_BYTES)
+        if not first.startswith(b"PK"):
+            return b"dill._dill" in first or b"cloudpickle" in first
+        with zipfile.ZipFile(path) as archive:
+            return any(archive.read(name) for name in archive.namelist() if name.endswith("/data.pkl"))
+    except Exception:  # noqa: BLE001  # A damaged archive can raise any exception.
+        return False
+
+
+def unreadable_text(path: Path, error: Exception) -> str | None:
+    """Returns the message for a file that failed to unpickle although it seems intact, or None if it is damaged."""
+    if not _seems_intact(path):
+        return None
+    return (
+        f"'{path}' has objects that emad cannot read without running their code, such as those that dill saves: load "
+        f"it in your own program, and save the model's state_dict() with plain torch.save ({error})"
+    )
+
+
 def _attributes_of(husk: Husk) -> Mapping[str, Any]:
-    """Returns an object's attributes, including those of classes that use StyleGAN's `persistence` decorator."""
-    is_wrapped = not husk.attributes and len(husk.arguments) == 1 and isinstance(husk.arguments[0], Mapping)
-    if is_wrapped:
-        state = husk.arguments[0].get("state")
-        return state if isinstance(state, Mapping) else {}
-    return husk.attributes
+    """Returns an object's attributes, including those that some modules pickle as their first argument."""
+    first = husk.arguments[0] if husk.arguments else None
+    if "_parameters" in husk.attributes or not isinstance(first, Mapping):
+        return husk.attributes
+    if type(husk).__name__ == "OptimizedModule":  # This is the wrapper of torch.compile.
+        return {"_parameters": {}, "_modules": {"_orig_mod": first}}
+    # torch.fx passes the attributes themselves, and StyleGAN's `persistence` decorator has them under "state".
+    state = first if "_parameters" in first else first.get("state")
+    return state if isinstance(state, Mapping) else husk.attributes
 
 
 def is_module(value: Any) -> bool:
@@ -113,7 +143,10 @@ def is_module(value: Any) -> bool:
 
 
 def members_of(module: Husk, prefix: str = "") -> Iterator[tuple[str, Any]]:
-    """Yields a pickled module's parameters and persistent buffers with their state_dict keys. Values may be None."""
+    """Yields a pickled module's parameters and persistent buffers with their state_dict keys. Values may be None.
+
+    A submodule that pickles itself in an unknown way is yielded as a Husk.
+    """
     attributes = _attributes_of(module)
     passing = attributes.get("_non_persistent_buffers_set", ())
     for table in ("_parameters", "_buffers"):
@@ -123,3 +156,36 @@ def members_of(module: Husk, prefix: str = "") -> Iterator[tuple[str, Any]]:
     for key, child in (attributes.get("_modules") or {}).items():
         if isinstance(child, Husk):
             yield from members_of(child, f"{prefix}{key}.")
+            if not is_module(child):
+                yield prefix + key, child
+
+
+def _contents(value: Any) -> Iterator[tuple[str, Any]]:
+    """Yields all that a container holds, each with its key, or with "" if it has none."""
+    if is_module(value):
+        attributes = _attributes_of(value)
+        # weight_norm, spectral_norm and pruning recompute "weight" from parameters such as "weight_orig".
+        derived = {str(name).rpartition("_")[0] for name in attributes["_parameters"]}
+        for key, child in attributes.items():
+            if key not in derived:
+                yield "" if key in ("_parameters", "_buffers", "_modules") else str(key), child
+        return
+    if isinstance(value, Husk):
+        yield from (("", value.arguments), ("", value.pickled_state))
+    yield from ((str(key), child) for key, child in (value.items() if isinstance(value, dict) else enumerate(value)))
+
+
+def leaves_of(root: Any, is_skipped: Callable[[str, Any], bool] = lambda *_: False) -> Iterator[tuple[str, Any]]:
+    """Yields every value at any depth of a pickle, however it is stored, with a dotted path for messages.
+
+    `is_skipped` takes a container's key and the container, and says whether to leave it out.
+    """
+    pending, seen = collections.deque([("", "", root)]), {}
+    while pending:
+        path, key, value = pending.popleft()
+        is_container = isinstance(value, (dict, list, set)) or type(value) is tuple
+        if not is_container:
+            yield path, value
+        elif id(value) not in seen and not is_skipped(key, value):
+            seen[id(value)] = value  # Keep `value` alive so that its id is not reused.
+            pending.extend((f"{path}.{key}".strip("."), key, child) for key, child in _contents(value))

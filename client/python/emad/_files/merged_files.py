@@ -25,7 +25,7 @@ from .. import _library
 from .._base.abi import EMAD_AS_BF16, EMAD_AS_F16, EMAD_AS_F32, EMAD_AS_F64, CSum
 from .._base.safetensors import header_bytes
 from .._errors import ArgumentError, ManifestError
-from . import tensor_means
+from . import merge_order, tensor_means
 from .stored_tensors import DTYPES, Block, Dtype, InputFile, StoredTensor, data_offset
 from .tensor_means import Box, Term
 from .torch_files import is_torch_name, replacing, written_as_called
@@ -38,30 +38,6 @@ _THREADS_MAX = 4
 _OUTPUT_DTYPES = {EMAD_AS_F64: "float64", EMAD_AS_F32: "float32", EMAD_AS_F16: "float16", EMAD_AS_BF16: "bfloat16"}
 
 Progress = Callable[[int, int], object]
-
-
-def _steps_of(checkpoints: Sequence[Checkpoint]) -> list[int] | None:
-    """Returns the training step of each checkpoint, or None if the steps are unknown.
-
-    Several keys may hold the step, such as "global_step". The first key that every checkpoint has is used, but a key is
-    skipped if there are several checkpoints and it has the same value in all of them.
-    """
-    for key in checkpoints[0].steps:
-        steps = [_count_of(checkpoint.steps.get(key)) for checkpoint in checkpoints]
-        is_informative = len(set(steps)) > 1 or len(steps) == 1
-        if min(steps) >= 0 and is_informative:
-            return steps
-    return None
-
-
-def _count_of(value: object) -> int:
-    """Converts a number or a one-element tensor to a step. Returns -1 if the value is not a valid step."""
-    if isinstance(value, StoredTensor):
-        is_counter = math.prod(value.shape) == 1 and value.dtype.name in ("I32", "I64", "F32")
-        if is_counter:
-            box = Box((0,) * len(value.shape), value.shape)
-            value = tensor_means.read(Term("", value.dtype, value.blocks(), 1), box).item()
-    return int(value) if isinstance(value, (int, float)) and 0 <= value < 2**63 else -1
 
 
 def _bytes_of(tensor: StoredTensor) -> int:
@@ -80,6 +56,16 @@ class Share(NamedTuple):
     path: str
     step: int  # The step is 0 if it is unknown.
     weight: float
+
+
+def _sort_keys(positions: Sequence[merge_order.Position]) -> list[int] | None:
+    """Returns numbers that sort as the positions do: their steps if those suffice, and otherwise their ranks."""
+    if merge_order.UNKNOWN in positions:
+        return None
+    ordered = sorted(set(positions))
+    if all(older.shown < newer.shown for older, newer in zip(ordered, ordered[1:])):
+        return [position.shown for position in positions]
+    return [bisect.bisect(ordered, position) for position in positions]
 
 
 def _plan(paths: Sequence[str], steps: Sequence[int] | None, shape: str) -> tuple[list[Share], bool]:
@@ -106,15 +92,17 @@ def _dtype_of(name: str) -> Dtype:
 class Merge:
     """A merge of PyTorch checkpoints. The constructor validates everything except the tensors' values.
 
-    The arguments are those of emad.merge().
+    The arguments are those of emad.merge(), but `shape` is that of libemad, which may be "weights:3,1".
     """
 
     def __init__(self, paths: Sequence[str], output: Path | None, shape: str, dtype: str | None, key: str) -> None:
         self._output, self._shape, self._key = output, shape, key
         self._dtype = None if dtype is None else _dtype_of(dtype)
         opened = {path: Checkpoint(Path(path)) for path in paths}
-        self.steps = _steps_of([opened[path] for path in paths])
-        self.shares, self.is_by_step = _plan(paths, self.steps, shape)
+        positions = dict(zip(paths, merge_order.positions_of([opened[path] for path in paths])))
+        self.sort_keys = _sort_keys([positions[path] for path in paths])
+        shares, self.is_by_step = _plan(paths, self.sort_keys, shape)
+        self.shares = [share._replace(step=positions[share.path].shown) for share in shares]
         self._checkpoints = [opened[share.path] for share in self.shares]
         self._newest = self._checkpoints[-1]
         self.selection = self._newest.select(key)
@@ -122,6 +110,8 @@ class Merge:
             self._check_alike(checkpoint)
         self._is_copy = self._newest.file is not None and (output is None or output.suffix != ".safetensors")
         self.warnings = self.selection.warnings + (self._copy_warnings() if self._is_copy else [])
+        counted = {opened[share.path]: positions[share.path] for share in self.shares if share.weight}
+        self.warnings += merge_order.repeat_warnings(counted, list(self.selection.tensors))
         self._progress: Progress = lambda *_: None
         self._done = self._total = 0
         if output is not None:
@@ -134,7 +124,9 @@ class Merge:
             )
         has_known_format = self._is_copy or output.suffix == ".safetensors" or is_torch_name(output)
         if not has_known_format:
-            raise ArgumentError(f"only the weights of distributed checkpoints are written: name {output}.safetensors")
+            raise ArgumentError(
+                f"distributed checkpoints are merged into one file: name the output {output}.safetensors"
+            )
         if not self._is_copy:
             self._weights_alone()
 
@@ -148,10 +140,10 @@ class Merge:
         if self._is_copy:
             self._write_copy(self._output)
             return self._output.stat().st_size
-        count = len(self.shares)
-        metadata = {"format": "pt", "emad.profile": profile, "emad.sources": str(count)}
-        metadata["emad.schedule"] = f"merge:shape={self._shape},n={count}"
-        if self.steps:
+        count, used = len(self.shares), sum(share.weight > 0 for share in self.shares)
+        metadata = {"format": "pt", "emad.profile": profile, "emad.sources": str(used)}
+        metadata["emad.schedule"] = f"merge:shape={self._shape.partition(':')[0]},n={count}"
+        if self.sort_keys:
             metadata["emad.step"] = str(self.shares[-1].step)
         with written_as_called(self._output) as path:
             self._write_safetensors(Path(path), metadata)
@@ -191,6 +183,7 @@ class Merge:
             terms = [
                 Term(path, tensor.dtype, tensor.blocks(), share.weight)
                 for (path, tensor), share in zip(tensors, self.shares)
+                if share.weight or not tensor.dtype.is_float
             ]
             blocks = [target.block, *(block for term in terms for block in term.blocks)]
             yield from ((target, terms, box) for box in tensor_means.boxes(target.block.shape, blocks))
@@ -226,7 +219,7 @@ class Merge:
         ties = ((names[0], other) for names in self._names_by_place().values() for other in names[1:])
         warnings = [
             f"'{first}' and '{other}' share their memory in the newest file but not in all, so both get the mean of "
-            "the first. key= (--key) chooses the part"
+            "the first. To choose which part is averaged, pass key= (--key)"
             for first, other in ties
             if any(one.tensors[first].blocks() != one.tensors[other].blocks() for one in self._checkpoints)
         ][:1]
@@ -234,10 +227,17 @@ class Merge:
         name = next((name for name in self.selection.tensors if name.startswith(prefixes)), None)
         if name is not None:
             warnings.append(
-                f"'{name}' is in a state of emad's whose metadata hold only for the saved values. If you resume from "
-                "the result, the EMA may restart its count of updates and its further profiles"
+                f"'{name}' belongs to an EMA that emad saved. If you resume training from the result, that EMA starts "
+                "from the mean, but its count of updates and its other profiles may be reset. To keep them, average "
+                "only the model, with key= (--key)"
             )
-        if self._newest.has_master_weights:
+        if self._newest.is_deepspeed:
+            warnings.append(
+                "DeepSpeed keeps master weights with the optimizer, and they were not averaged. Load the result with "
+                "load_checkpoint(..., load_module_only=True). Other ways, such as load_optimizer_states=False or "
+                "zero_to_fp32.py, restore the newest weights"
+            )
+        elif self._newest.has_master_weights:
             warnings.append(
                 "the optimizer has master weights, which were not averaged. To keep the mean when you resume, load "
                 "the weights without the optimizer's state"
@@ -278,7 +278,9 @@ class Merge:
             if self._dtype and tensor.dtype.is_real:
                 tensor = tensor._replace(dtype=self._dtype)
             if not tensor.dtype.name:
-                raise ArgumentError(f"'{full_name}' is complex128, which safetensors files do not have")
+                raise ArgumentError(
+                    f"'{full_name}' is complex128, which safetensors cannot store: omit it with key= (--key)"
+                )
             rows.append((name, full_name, tensor))
         rows.sort(key=lambda row: -row[2].dtype.size)  # Write the widest dtypes first, so that every tensor is aligned.
         header, _ = header_bytes(((name, one.dtype.name, one.shape, _bytes_of(one)) for name, _, one in rows), metadata)

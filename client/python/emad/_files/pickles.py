@@ -9,6 +9,7 @@ from __future__ import annotations
 import collections
 import functools
 import io
+import logging
 import pickle
 import sys
 import warnings
@@ -109,6 +110,17 @@ def is_plain_pickle(path: Path) -> bool:
     return len(begin) > 2 and begin[0] == 0x80 and 2 <= begin[1] <= 5 and begin != _TORCH_MAGIC
 
 
+def _warn_unread(members: list[tuple[str, Any]]) -> None:
+    """Warns about submodules whose tensors are left out, because only the submodule's own code knows their names."""
+    for name, member in members:
+        if isinstance(member, Husk) and any(isinstance(one, torch.Tensor) for _, one in husks.leaves_of(member)):
+            logging.getLogger("emad").warning(
+                "the submodule '%s' is left out, because it is pickled in an unknown way: "
+                "save the model's state_dict(), and import that",
+                name,
+            )
+
+
 class Content:
     """The contents of a pickle, with modules converted to state_dicts and NumPy arrays to tensors."""
 
@@ -130,7 +142,8 @@ class Content:
         if isinstance(value, pickled_arrays.Array):
             data = value.value()
         elif husks.is_module(value):
-            members = husks.members_of(value)
+            members = list(husks.members_of(value))
+            _warn_unread(members)
             data = ModuleState((name, one.detach()) for name, one in members if isinstance(one, torch.Tensor))
         elif isinstance(value, (dict, list)):
             data = value
@@ -198,4 +211,6 @@ def read(path: Path, **options: Any) -> Content:
         raise
     except Exception as error:  # A damaged pickle can raise any exception.
         what = "a pickle" if is_plain_pickle(path) else "a file of torch.save"
-        raise ArgumentError(f"'{path}' is not {what}, or damaged: {error}") from error
+        raise ArgumentError(
+            husks.unreadable_text(path, error) or f"'{path}' is not {what}, or damaged: {error}"
+        ) from error

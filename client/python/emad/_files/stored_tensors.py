@@ -22,7 +22,7 @@ from . import husks
 
 _OLD_MAGIC = b"l\xfc\x9cF\xf9 j\xa8P\x19"  # The magic number at the start of files from before PyTorch 1.6.
 _PREFETCH_BYTES = 8 << 20
-STEP_KEYS = ("global_step", "step", "steps", "iteration", "iter", "epoch")
+STEP_KEYS = ("global_step", "global_steps", "step", "steps", "iteration", "iter", "epoch")
 
 
 class Dtype(NamedTuple):
@@ -78,15 +78,22 @@ class InputFile:
         return status.st_size, status.st_ino, status.st_mtime_ns
 
     def read(self, offset: int, count: int) -> bytes:
-        if offset + count > self.size:
-            raise CorruptError(f"'{self.path}' is cut short: it has {self.size} bytes, not {offset + count}")
+        return self.gather([offset], count)
+
+    def gather(self, offsets: Sequence[int], count: int) -> bytes:
+        """Reads `count` bytes at each offset, and joins them. The first offset is the lowest, the last the highest."""
+        end = offsets[-1] + count
+        if end > self.size:
+            raise CorruptError(f"'{self.path}' is cut short: it has {self.size} bytes, not {end}")
         with open(self.path, "rb", buffering=0) as file:
-            data = os.pread(file.fileno(), count, offset)
-            if self._identity_of(os.fstat(file.fileno())) != self._identity or len(data) < count:
-                raise CorruptError(f"'{self.path}' has changed while it was read")
+            if len(offsets) > 1:  # The bytes in between are needed soon, and one large read is faster on a disk.
+                os.posix_fadvise(file.fileno(), offsets[0], end - offsets[0], os.POSIX_FADV_WILLNEED)
+            data = b"".join([os.pread(file.fileno(), count, offset) for offset in offsets])
+            if self._identity_of(os.fstat(file.fileno())) != self._identity or len(data) < count * len(offsets):
+                raise CorruptError(f"'{self.path}' has changed while it was read: wait until it is saved")
             # Closing the file after each read defeats the kernel's readahead, so request readahead every 8 MiB.
-            if offset // _PREFETCH_BYTES != (offset + count) // _PREFETCH_BYTES:
-                os.posix_fadvise(file.fileno(), offset + count, 2 * _PREFETCH_BYTES, os.POSIX_FADV_WILLNEED)
+            if offsets[0] // _PREFETCH_BYTES != end // _PREFETCH_BYTES:
+                os.posix_fadvise(file.fileno(), end, 2 * _PREFETCH_BYTES, os.POSIX_FADV_WILLNEED)
         return data
 
 
@@ -232,7 +239,7 @@ def _read_archive(file: InputFile, begin: int, size: int) -> Any:
         if "constants.pkl" in entries:
             raise CorruptError(f"'{file.path}' is a TorchScript module: save its state_dict() with torch.save")
         if "data.pkl" not in entries:
-            raise CorruptError(f"'{file.path}' is a zip archive that torch.save has not written")
+            raise CorruptError(f"'{file.path}' is a zip archive of another program: save its weights with torch.save")
         if any(entry.compress_type != zipfile.ZIP_STORED for entry in entries.values()):
             raise CorruptError(f"'{file.path}' was compressed after torch.save: load it, and save it again")
 
@@ -273,7 +280,9 @@ def _parsing(path: Path) -> Iterator[None]:
     except (Error, OSError):
         raise
     except Exception as error:  # A damaged pickle can raise any exception.
-        raise CorruptError(f"'{path}' is cut short or damaged: {error}") from error
+        raise CorruptError(
+            husks.unreadable_text(path, error) or f"'{path}' is cut short or damaged: {error}"
+        ) from error
 
 
 def _read_chunks(dtype: Dtype, shape: tuple[int, ...], chunks: list[tuple[InputFile, Any, Any]]) -> list[Block]:
@@ -297,7 +306,10 @@ def _read_distributed(path: Path) -> dict[str, Any]:
     PyTorch's FileSystemReader is avoided, because it unpickles .metadata unsafely.
     """
     if not (path / ".metadata").exists():
-        raise CorruptError(f"'{path}' has no .metadata: it is no finished checkpoint of torch.distributed.checkpoint")
+        raise CorruptError(
+            f"'{path}' has no .metadata, so it is not a complete checkpoint of torch.distributed.checkpoint: "
+            "omit it or, if it has files of torch.save, pass the files"
+        )
     with open(path / ".metadata", "rb") as pickled:
         metadata = _Unpickler(pickled, InputFile(path / ".metadata"), lambda *_: (0, 0)).load()
     file_of = functools.cache(lambda name: InputFile(path / Path(name).name))
@@ -305,7 +317,10 @@ def _read_distributed(path: Path) -> dict[str, Any]:
     for index, place in metadata.storage_data.items():
         file = file_of(place.relative_path)
         if place.attributes.get("transform_descriptors") or file.path.suffix == ".safetensors":
-            raise CorruptError(f"'{path}' was saved with an extension or another format, which emad cannot read")
+            raise CorruptError(
+                f"'{path}' was saved with an extension or another format, which emad cannot read: "
+                "load it, and save it again with the default FileSystemWriter"
+            )
         if place.offset + place.length > file.size:
             raise CorruptError(f"'{file.path}' is cut short")
         chunks.setdefault(index.fqn, []).append((file, index, place))
@@ -336,4 +351,7 @@ def read_state(path: Path) -> tuple[Any, InputFile | None]:
             return _read_archive(file, 0, file.size), file
         if _OLD_MAGIC in first:
             return _read_old_format(file), file
-    raise CorruptError(f"'{path}' was not written by torch.save, so it cannot be merged with PyTorch's checkpoints")
+    raise CorruptError(
+        f"'{path}' was not written by torch.save, so it cannot be merged with PyTorch's checkpoints: "
+        "omit it, or save its weights with torch.save"
+    )

@@ -14,9 +14,11 @@ from typing import Any, NamedTuple
 import numpy
 
 from .._errors import CorruptError, LimitError, ManifestError
-from .stored_tensors import DTYPES, Block, Dtype, span_of
+from .stored_tensors import DTYPES, Block, Dtype
 
 _PIECE_ELEMENTS = 1 << 18  # The sums of a piece of this size fit in the CPU cache.
+_TILE_PIECES = 4  # A tile takes one system call for each row, so it is this many times as large as a piece.
+_GAP_ELEMENTS = 16  # Reading a gap of this size costs less than another system call.
 _BFLOAT16 = DTYPES["bfloat16"]
 
 Array = Any
@@ -36,20 +38,48 @@ class Term(NamedTuple):
     weight: float
 
 
+def _axes_of(shape: Sequence[int], strides: Sequence[int]) -> tuple[int, ...]:
+    """Returns the axes that have several elements, from the innermost in the storage to the outermost."""
+    return tuple(sorted((axis for axis in reversed(range(len(shape))) if shape[axis] > 1), key=strides.__getitem__))
+
+
+def _halves(box: Box, axis: int) -> list[Box]:
+    half = box.shape[axis] // 2
+    return [
+        Box(
+            (*box.origin[:axis], box.origin[axis] + skipped, *box.origin[axis + 1 :]),
+            (*box.shape[:axis], size, *box.shape[axis + 1 :]),
+        )
+        for skipped, size in ((0, half), (half, box.shape[axis] - half))
+    ]
+
+
+def _row_length(box: Box, shape: Sequence[int], axes: Sequence[int]) -> int:
+    """Returns how many elements of a box are consecutive in a tensor that is stored in the order of `axes`."""
+    length = 1
+    for axis in axes:
+        length *= box.shape[axis]
+        if box.shape[axis] < shape[axis]:
+            break
+    return length
+
+
 def boxes(shape: tuple[int, ...], blocks: Sequence[Block]) -> Iterator[Box]:
-    """Splits a tensor into slices, each small enough to span only a short byte range in every file."""
-    strides = [max(1, *along) for along in zip(*(block.strides for block in blocks))]
+    """Splits a tensor into small boxes whose rows are as long as possible in every file.
+
+    These are slices if all files order the axes alike, and tiles if the tensor is transposed in some of them.
+    """
+    orders = {_axes_of(shape, block.strides) for block in blocks}
+    limit = _PIECE_ELEMENTS * (_TILE_PIECES if len(orders) > 1 else 1)
     pending = [Box((0,) * len(shape), shape)] if all(shape) else []
     while pending:
         box = pending.pop()
-        if max(span_of(box.shape, strides), math.prod(box.shape)) <= _PIECE_ELEMENTS:
+        if math.prod(box.shape) <= limit:
             yield box
             continue
-        axis = max(range(len(shape)), key=lambda axis: (box.shape[axis] - 1) * strides[axis])
-        half = box.shape[axis] // 2
-        for skipped, size in ((half, box.shape[axis] - half), (0, half)):
-            origin = (*box.origin[:axis], box.origin[axis] + skipped, *box.origin[axis + 1 :])
-            pending.append(Box(origin, (*box.shape[:axis], size, *box.shape[axis + 1 :])))
+        splits = (_halves(box, axis) for axis, size in enumerate(box.shape) if size > 1)
+        best = max(splits, key=lambda halves: sorted(_row_length(halves[0], shape, axes) for axes in orders))
+        pending += reversed(best)
 
 
 def is_dense(shape: Sequence[int], strides: Sequence[int]) -> bool:
@@ -62,14 +92,30 @@ def is_dense(shape: Sequence[int], strides: Sequence[int]) -> bool:
     return True
 
 
-def _range_of(block: Block, dtype: Dtype, box: Box) -> tuple[int, int]:
-    """Returns the file offset and size, in bytes, of the range that a box spans within a block."""
-    first = sum((at - begin) * stride for at, begin, stride in zip(box.origin, block.origin, block.strides))
-    return block.offset + first * dtype.size, span_of(box.shape, block.strides) * dtype.size
+class _Rows(NamedTuple):
+    """The byte ranges of a file that hold a box."""
+
+    offsets: list[int]
+    size: int  # This is the size of each range, in bytes.
+    strides: list[int]  # These are the box's strides, in bytes, once the ranges are joined.
 
 
-def _view(data: Any, block: Block, dtype: Dtype, box: Box) -> Array:
-    return numpy.ndarray(box.shape, dtype.numpy, data, strides=[stride * dtype.size for stride in block.strides])
+def _rows_of(block: Block, dtype: Dtype, box: Box) -> _Rows:
+    strides = [stride * dtype.size for stride in block.strides]
+    first = sum((at - begin) * stride for at, begin, stride in zip(box.origin, block.origin, strides))
+    offsets, size = [block.offset + first], dtype.size
+    for axis in _axes_of(box.shape, block.strides):
+        stride = strides[axis]
+        if stride <= size + _GAP_ELEMENTS * dtype.size:
+            size += (box.shape[axis] - 1) * stride
+        else:
+            strides[axis] = size * len(offsets)
+            offsets = [offset + index * stride for index in range(box.shape[axis]) for offset in offsets]
+    return _Rows(offsets, size, strides)
+
+
+def _view(data: Any, rows: _Rows, dtype: Dtype, box: Box) -> Array:
+    return numpy.ndarray(box.shape, dtype.numpy, data, strides=rows.strides)
 
 
 def read(term: Term, box: Box) -> Array:
@@ -81,7 +127,8 @@ def read(term: Term, box: Box) -> Array:
         common = Box(origin, tuple(max(0, end - at) for end, at in zip(ends, origin)))
         if not all(common.shape):
             continue
-        values = _view(block.file.read(*_range_of(block, term.dtype, common)), block, term.dtype, common)
+        rows = _rows_of(block, term.dtype, common)
+        values = _view(block.file.gather(rows.offsets, rows.size), rows, term.dtype, common)
         if whole is None:
             return values
         whole[tuple(slice(at - begin, at - begin + n) for at, begin, n in zip(origin, box.origin, common.shape))] = (
@@ -92,13 +139,17 @@ def read(term: Term, box: Box) -> Array:
 
 def write(descriptor: int, block: Block, dtype: Dtype, box: Box, values: Array) -> None:
     """Writes the raw values of a box to an open file, at the position that `block` describes."""
-    offset, size = _range_of(block, dtype, box)
-    data = bytearray(size if is_dense(box.shape, block.strides) else os.pread(descriptor, size, offset))
-    _view(data, block, dtype, box)[...] = values
-    write_all(descriptor, data, offset)
+    rows = _rows_of(block, dtype, box)
+    if is_dense(box.shape, [stride // dtype.size for stride in rows.strides]):
+        data = bytearray(rows.size * len(rows.offsets))
+    else:  # The gaps may hold other tensors.
+        data = bytearray().join(os.pread(descriptor, rows.size, offset) for offset in rows.offsets)
+    _view(data, rows, dtype, box)[...] = values
+    for index, offset in enumerate(rows.offsets):
+        write_all(descriptor, memoryview(data)[index * rows.size : (index + 1) * rows.size], offset)
 
 
-def write_all(descriptor: int, data: bytes | bytearray, offset: int) -> None:
+def write_all(descriptor: int, data: bytes | memoryview, offset: int) -> None:
     done = 0
     while done < len(data):
         done += os.pwrite(descriptor, memoryview(data)[done:], offset + done)
@@ -127,7 +178,8 @@ def _check_nonfinite(name: str, terms: Sequence[Term], box: Box) -> None:
         for one, its_values in ((term, values), (terms[-1], newest)):
             if not numpy.isfinite(its_values[differs]).all():
                 raise CorruptError(
-                    f"'{name}' holds NaN or infinity in '{one.checkpoint}', so it cannot be averaged: omit that file"
+                    f"'{name}' holds NaN or infinity in '{one.checkpoint}', so it cannot be averaged: "
+                    "omit that checkpoint"
                 )
 
 

@@ -26,6 +26,7 @@ _NUMPY_ARRAYS = ("_reconstruct", "_frombuffer")  # The functions that pickles ca
 _TRAINING_STATE = re.compile(r"optim(i[sz]er)?s?(\b|_)|opt_state|replay", re.IGNORECASE)
 _WEIGHTS = re.compile(r"(.+_)?(model|net|network|module|ema|swa|params|weights|state_dict)(_state|_dict)?")
 _MASTER_WEIGHTS = re.compile(r"master|main_param|fp32_|_fp32")
+_MEGATRON_OPTIMIZER = re.compile(r"((?:chained_\d+\.)*optimizer)\.((?:distributed|state)\..+)")
 
 
 @dataclass
@@ -78,6 +79,35 @@ def _children(value: Any) -> dict[str, Any]:
     return {str(index): child for index, child in enumerate(value)} if type(value) in (list, tuple) else {}
 
 
+def _with_nested_optimizer(flat: dict[str, Any]) -> dict[str, Any]:
+    """Moves Megatron's optimizer, whose dotted keys are next to the model's, into a dict of its own."""
+    rest = {}
+    optimizers: dict[str, dict[str, Any]] = {}
+    for name, value in flat.items():
+        if match := _MEGATRON_OPTIMIZER.fullmatch(name):
+            optimizers.setdefault(match[1], {})[match[2]] = value
+        else:
+            rest[name] = value
+    return {**rest, **optimizers}
+
+
+def _is_training_state(key: str, value: Any) -> bool:
+    return bool(_TRAINING_STATE.search(key)) or (isinstance(value, Mapping) and "param_groups" in value)
+
+
+def _spectral_norm_warnings(tensors: Mapping[str, StoredTensor]) -> Iterator[str]:
+    """Yields a warning if a layer has spectral_norm. Keep this in sync with client/sums/merge_check.c."""
+    for name, tensor in tensors.items():
+        has_original = name.endswith("_u") and f"{name[:-2]}_orig" in tensors
+        is_called_u = has_original or name.endswith(("weight_u", "._u"))
+        if is_called_u and len(tensor.shape) == 1:
+            yield (
+                f"the model uses spectral_norm ('{name}'), whose vectors u and v must be recomputed after a merge: "
+                "before you evaluate it, run 50 training batches through it in train() mode under torch.no_grad()"
+            )
+            return
+
+
 def _has_fingerprint(value: Any) -> bool:
     """Returns whether a state_dict has emad metadata from state_metadata.attach()."""
     return any("emad" in _children(one) for one in _children(getattr(value, "_metadata", None)).values())
@@ -96,13 +126,17 @@ class Checkpoint:
         self.path = path
         self.steps = dict(self._steps_of(state))
         """The values that may be the checkpoint's training step, by key, the most reliable first."""
-        # DeepSpeed always has master weights, which it stores in other files.
-        self.has_master_weights = "ds_version" in _children(state)
+        self._state = state
+        self.is_deepspeed = "ds_version" in _children(state)
+        self.has_master_weights = False
         self.fingerprinted: list[str] = []
         """The key prefixes of the state_dicts that have emad's metadata, such as the EMA's update count.
 
         The metadata is valid only for the saved tensor values, so merging those tensors invalidates it.
         """
+        # These are the key prefixes of pickled modules, and of their submodules that are pickled in an unknown way.
+        self._modules: list[str] = []
+        self._unknown_modules: list[str] = []
         self._parts = list(self._walk(state, (), -1, set()))
         self.tensors = {part.full_name(name): one for part in self._parts for name, one in part.tensors.items()}
 
@@ -117,14 +151,17 @@ class Checkpoint:
             yield from ((prefix + key, inside[key]) for key in STEP_KEYS if key in inside)
 
     def _walk(self, value: Any, keys: tuple[str, ...], training_depth: int, seen: set[int]) -> Iterator[Part]:
-        inside = _children(value)
-        is_training_state = "param_groups" in inside or (keys and _TRAINING_STATE.search(keys[-1]))
-        if is_training_state:
+        inside = _children(value) if keys else _with_nested_optimizer(_children(value))
+        if _is_training_state(keys[-1] if keys else "", inside):
             training_depth = len(keys)
         if training_depth >= 0:
             self.has_master_weights |= any(_MASTER_WEIGHTS.search(key) and inside[key] for key in inside)
+        prefix = "".join(f"{key}." for key in keys)
         if _has_fingerprint(value):
-            self.fingerprinted.append("".join(f"{key}." for key in keys))
+            self.fingerprinted.append(prefix)
+        if husks.is_module(value):
+            self._modules.append(prefix)
+            self._unknown_modules += [f"{prefix}{key}." for key, one in inside.items() if isinstance(one, husks.Husk)]
         tensors = {name: one for name, one in inside.items() if isinstance(one, StoredTensor)}
         unsupported = {name: one for name, one in inside.items() if isinstance(one, Unsupported)}
         arrays = (name for name, one in inside.items() if type(one).__name__ in _NUMPY_ARRAYS)
@@ -133,7 +170,7 @@ class Checkpoint:
             is_state_dict = husks.is_module(value) or hasattr(value, "_metadata")
             yield Part(keys, tensors, unsupported, is_state_dict, training_depth)
         # Guard against cycles: config objects may refer to their parents.
-        if id(value) not in seen and len(keys) < _DEPTH_MAX:
+        if id(value) not in seen and len(keys) < _DEPTH_MAX and not husks.is_module(value):
             seen.add(id(value))
             for key, child in inside.items():
                 if isinstance(child, (dict, list)) or type(child) is tuple:
@@ -167,11 +204,43 @@ class Checkpoint:
             elif part.has_matrix():
                 skipped.append(f"'{part.key}'")
         if skipped:
-            selection.warnings.append(f"not averaged, because the tensors do not look like weights: {_listed(skipped)}")
+            selection.warnings.append(
+                f"not averaged, because the tensors do not look like weights: {_listed(skipped)}. "
+                "To average such a part, name it with key= (--key)"
+            )
         return chosen
+
+    def _check_placeholders(self) -> None:
+        """Raises if the parameters are empty, as under ZeRO-3. A healthy model may have a few empty ones, too."""
+        zero = _children(_children(self._state).get("ds_config")).get("zero_optimization")
+        is_partitioned = _children(zero).get("stage") == 3 and any(one.shape == (0,) for one in self.tensors.values())
+        shapes = [one.shape for name, one in self.tensors.items() if name.endswith("weight")]
+        if is_partitioned or shapes.count((0,)) > sum(len(shape) > 1 for shape in shapes):
+            raise ManifestError(
+                f"'{self.path}' has empty placeholders instead of weights, as DeepSpeed saves under ZeRO-3: convert "
+                "each checkpoint with its zero_to_fp32.py, and merge the results"
+            )
+
+    def _hidden_weights(self) -> Iterator[str]:
+        """Yields the paths of weights that are in no part, such as those that an object pickles in its own way."""
+        if self.file is None:
+            return
+        parts = [part for part in self._parts if part.training_depth < 0]
+        known = {one.blocks()[0] for part in parts for one in part.tensors.values()}
+        shapes = {shape for part in parts for shape in part.shapes() if len(shape) > 1}
+        for path, one in husks.leaves_of(self._state, _is_training_state):
+            is_float = isinstance(one, StoredTensor) and one.dtype.is_float
+            if not is_float or path in self.tensors or one.blocks()[0] in known:
+                continue
+            # A module's other tensors are caches, such as a detector's anchors, unless they are shaped like a weight.
+            is_cache = f"{path}.".startswith(tuple(self._modules)) and not path.startswith(tuple(self._unknown_modules))
+            looks_like_weight = one.shape in shapes if is_cache else len(one.shape) > 1
+            if one.is_parameter or looks_like_weight or path.endswith(".weight"):
+                yield path
 
     def select(self, key: str) -> Selection:
         """Selects the tensors under `key`, or if `key` is empty, all tensors that look like weights."""
+        self._check_placeholders()
         selection = Selection()
         prefix = f"{key.rstrip('.')}." if key and key != TOP else ""
         if prefix:
@@ -195,6 +264,18 @@ class Checkpoint:
                     selection.counts[shown] = selection.counts.get(shown, 0) + 1
         if not selection.tensors and key:
             raise ArgumentError(f"'{self.path}' has no tensors under '{key}'; it has {self.parts_text()}")
+        hidden = [f"'{path}'" for path in self._hidden_weights() if path.startswith(prefix)]
+        if hidden:
+            text = (
+                f"{_listed(hidden)} of '{self.path}' cannot be averaged, because emad does not know the objects that "
+                "hold them: save these weights as a state_dict(), and merge those files"
+            )
+            if not selection.tensors:
+                raise ManifestError(text)
+            selection.warnings.append(text)
         if not selection.tensors:
-            raise ManifestError(f"no weights were found in '{self.path}': key= (--key) names the part that has them")
+            raise ManifestError(
+                f"no weights were found in '{self.path}': if it has any, name their part with key= (--key)"
+            )
+        selection.warnings += _spectral_norm_warnings(selection.tensors)
         return selection

@@ -1,0 +1,96 @@
+"""Finds where in a training each PyTorch checkpoint was saved, and which checkpoints repeat one another."""
+
+from __future__ import annotations
+
+import math
+import re
+import zlib
+from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+from . import tensor_means
+from .stored_tensors import StoredTensor, span_of
+from .tensor_means import Box, Term
+from .weight_parts import Checkpoint
+
+_GLOBAL_STEPS = ("emad.step", "global_step", "global_steps")  # These keys never restart in an epoch.
+_EPOCH_IN_NAME = re.compile(r"(?<![a-z])(?:epoch|ep)[-=_. ]?(\d+)", re.IGNORECASE)
+_SAMPLE_BYTES = 256
+
+
+class Position(NamedTuple):
+    """Sorts checkpoints from oldest to newest. A member is -1 if it is unknown or not needed."""
+
+    epoch: int
+    step: int
+
+    @property
+    def shown(self) -> int:
+        """The step for reports. It is the epoch if only that is known, and 0 if neither is."""
+        return self.step if self.step >= 0 else max(0, self.epoch)
+
+
+UNKNOWN = Position(-1, -1)
+
+
+def _count_of(value: object) -> int:
+    """Converts a number or a one-element tensor to a step. Returns -1 if the value is not a valid step."""
+    if isinstance(value, StoredTensor):
+        is_counter = math.prod(value.shape) == 1 and value.dtype.name in ("I32", "I64", "F32")
+        if is_counter:
+            box = Box((0,) * len(value.shape), value.shape)
+            value = tensor_means.read(Term("", value.dtype, value.blocks(), 1), box).item()
+    return int(value) if isinstance(value, (int, float)) and 0 <= value < 2**63 else -1
+
+
+def _counters(checkpoints: Sequence[Checkpoint]) -> Iterator[tuple[str, list[int]]]:
+    """Yields the key and values of each counter that all checkpoints have, unless it is the same in all of several."""
+    for key in checkpoints[0].steps:
+        counts = [_count_of(checkpoint.steps.get(key)) for checkpoint in checkpoints]
+        is_informative = len(set(counts)) > 1 or len(counts) == 1
+        if min(counts) >= 0 and is_informative:
+            yield key, counts
+
+
+def positions_of(checkpoints: Sequence[Checkpoint]) -> list[Position]:
+    """Returns the position of each checkpoint. The epoch counts first, because a "step" may restart in each epoch."""
+    counters, unknown = list(_counters(checkpoints)), [-1] * len(checkpoints)
+    if counters and counters[0][0].endswith(_GLOBAL_STEPS):
+        return list(map(Position, unknown, counters[0][1]))
+    steps = next((counts for key, counts in counters if not key.endswith("epoch")), None)
+    epochs = next((counts for key, counts in counters if key.endswith("epoch")), None)
+    if steps and not epochs:
+        named = [_EPOCH_IN_NAME.findall(str(one.path)) for one in checkpoints]
+        epochs = [int(found[-1]) for found in named] if all(named) else None
+    return list(map(Position, epochs or unknown, steps or unknown))
+
+
+def _sample_checksum(tensors: Iterable[StoredTensor]) -> int:
+    """Returns a checksum of a few bytes from the middle of each tensor."""
+    checksum = 0
+    for tensor in tensors:
+        for block in tensor.blocks()[:1]:
+            size = span_of(block.shape, block.strides) * tensor.dtype.size
+            count = min(size, _SAMPLE_BYTES)
+            if count:
+                checksum = zlib.crc32(block.file.read(block.offset + (size - count) // 2, count), checksum)
+    return checksum
+
+
+def repeat_warnings(positions: dict[Checkpoint, Position], names: Sequence[str]) -> Iterator[str]:
+    """Yields a warning for each checkpoint that repeats another, as last.ckpt does. `names` are those of the weights.
+
+    Keep this in sync with merge_check_repeats() in client/sums/merge_check.c.
+    """
+    # Paths that differ only in numbers are one series, which has no aliases.
+    if len({re.sub(r"\d+", "0", str(one.path)) for one in positions}) == 1:
+        return
+    seen: dict[tuple[Position, int], Checkpoint] = {}
+    for checkpoint, position in positions.items():
+        checksum = 0 if position.step >= 0 else _sample_checksum(checkpoint.tensors[name] for name in names)
+        first = seen.setdefault((position, checksum), checkpoint)
+        if first.path != checkpoint.path:
+            yield (
+                f"'{first.path}' and '{checkpoint.path}' seem to be of the same step, so that step counts several "
+                "times. To count it once, pass only one of them"
+            )

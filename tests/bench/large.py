@@ -318,10 +318,15 @@ def merge(day: Day) -> None:
     files = [file for folder in folders for file in folder.iterdir()]
     merge_row(day, "directories", folders, files, day.daemon.folder / "merged")
     files = [folder.with_suffix(".pt") for folder in folders]
-    for file in files:
-        torch.save({"model": tensors}, file)
     os.environ["EMAD_PYTHON"] = sys.executable
-    merge_row(day, ".pt files", files, files, day.daemon.folder / "merged.pt")
+    # Eight layers make one matrix, because a transposed matrix is the harder to read the larger it is.
+    layers = [weight.view(-1, math.isqrt(LAYER)) for weight in tensors.values()]
+    for kind, output in ((".pt files", "merged.pt"), ("transposed .pt files", "merged.safetensors")):
+        if kind.startswith("transposed"):
+            tensors = {f"layers.{at}.weight": torch.cat(layers[at : at + 8]).T for at in range(0, len(layers), 8)}
+        for file in files:
+            torch.save({"model": tensors}, file)
+        merge_row(day, kind, files, files, day.daemon.folder / output)
 
 
 def store_shard(daemon: Daemon, node: int, layer_count: int) -> None:

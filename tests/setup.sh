@@ -55,14 +55,14 @@ frameworks_venv=build/frameworks
 # The stacks of large jobs require a PyTorch for CUDA, so they are installed alone, and then what they need on a CPU.
 stacks=(torchtitan==0.3.0 megatron-core==0.16.1)
 stacks_need=(torchdata==0.11.0 datasets==5.2.0 tokenizers==1.0.1 tyro==1.0.17 tensorboard==2.22.0 einops==0.8.2
-	spmd_types==0.2.3 torch_checkpointing==0.1.1)
+	spmd_types==0.2.3 torch_checkpointing==0.1.1 psutil==7.2.2)
 stacks_venv=build/stacks
 # The newest releases need a newer Python than Debian 12's. Only PyPI has that PyTorch, as a build for CUDA that runs on a CPU too.
 newest_python='python 3.12.*'
 newest=(torch==2.16.0 lightning==2.6.6 transformers==5.27.1 accelerate==1.16.0 peft==0.22.0 trl==1.20.0 tensorboard==2.22.0
 	safetensors numpy scikit-learn pytest)
 # What the stacks import on a CPU, and what is installed without its requirements, which would contradict those above.
-newest+=(tyro==1.0.17 typeguard==4.7.0 einops==0.8.2 grain==0.2.18 renderers==0.1.12 attn-gym==0.0.17 httpx pillow)
+newest+=(tyro==1.0.17 typeguard==4.7.0 einops==0.8.2 grain==0.2.18 renderers==0.1.12 attn-gym==0.0.17 httpx pillow psutil)
 newest_alone=(torchtitan==0.4.0 megatron-core==0.21.0 spmd_types==0.3.1 torch_checkpointing==0.1.1 torch_remat==0.2.2 "${peers[@]}")
 # The emulated CUDA runtime is compiled with the headers in NVIDIA's wheels. PyTorch's requirements lack one of these wheels.
 cuda_requirements=(torch==2.14.1 nvidia-cuda-crt==13.0.88 safetensors numpy pytest "${frameworks[@]:0:4}" "${sharder_needs[@]}")

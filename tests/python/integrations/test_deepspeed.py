@@ -13,3 +13,8 @@ pytestmark = [need_gloo, need_dcp, need_deepspeed]
 def test_each_stage_of_zero_and_each_shard_of_experts_has_the_right_ema(daemon, tmp_path):
     said = run_ranks(daemon, [Path(__file__).with_name("deepspeed_rank.py"), tmp_path])
     assert [line for line in said[0].splitlines() if line.startswith("ZeRO-")] == ["ZeRO-1", "ZeRO-2", "ZeRO-3"]
+
+
+@pytest.mark.long
+def test_the_advice_of_a_merge_gives_the_mean_under_zero(daemon, tmp_path):
+    run_ranks(daemon, [Path(__file__).with_name("deepspeed_merging.py"), tmp_path])

@@ -1,11 +1,13 @@
 """The programs that wrote some checkpoints load their merge as it is."""
 
+import copy
 import glob
 import os
 import subprocess
 import sys
 
 import emad
+import emad.migrate
 import pytest
 import torch
 from conftest import WAIT_SECONDS
@@ -124,3 +126,40 @@ def test_transformers_loads_a_merged_file_with_tied_weights():
     config.save_pretrained("merged")
     emad.merge(["0.bin", "1.bin"], "merged/pytorch_model.bin")
     assert_mean(transformers.GPT2LMHeadModel.from_pretrained("merged").state_dict(), states)
+
+
+def test_accelerate_loads_the_mean_of_each_model_and_of_a_registered_ema(run):
+    accelerator = library("accelerate").Accelerator(cpu=True)
+    models, states = [torch.nn.Linear(3, 2) for _ in range(4)], []
+    accelerator.prepare(*models[:3])
+    accelerator.register_for_checkpointing(models[3])
+    for step in range(2):
+        for model in models:
+            model.reset_parameters()
+        states.append(copy.deepcopy([model.state_dict() for model in models]))
+        accelerator.save_state(f"step-{step}")
+    done, registered = run("merge", "step-0", "step-1", "-o", "merged"), "custom_checkpoint_0.pkl"
+    assert done.returncode == 0 and registered in done.stderr and done.stderr.count("warning:") == 1, done.stderr
+    assert run("merge", *glob.glob(f"step-*/{registered}"), "-o", f"merged/{registered}").returncode == 0
+    accelerator.load_state("merged")
+    for model, saved in zip(models, zip(*states)):
+        assert_mean(model.state_dict(), saved)
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning")
+@pytest.mark.parametrize("is_zip", [True, False])
+def test_a_file_of_dill_is_not_called_damaged(is_zip):
+    class Local(torch.nn.Linear):
+        pass
+
+    model = Local(2, 2)
+    torch.save(
+        {"model": model, "args": type("Args", (), {})()},
+        "dill.pt",
+        pickle_module=library("dill"),
+        _use_new_zipfile_serialization=is_zip,
+    )
+    for read in (emad.migrate.load, lambda path: emad.merge([path], None)):
+        with pytest.raises(emad.Error, match="state_dict") as raised:
+            read("dill.pt")
+        assert "damaged" not in str(raised.value)

@@ -62,3 +62,8 @@ def test_megatron_with_another_parallelism(tmp_path, node_count):
 @needs("megatron")
 def test_megatron_fsdp_is_refused(daemon, tmp_path):
     run_ranks(daemon, [HERE / "megatron_fsdp_job.py", tmp_path])
+
+
+@needs("megatron")
+def test_megatrons_checkpoints_are_merged_without_the_optimizer(daemon, tmp_path):
+    run_ranks(daemon, [HERE / "megatron_merging.py", tmp_path])

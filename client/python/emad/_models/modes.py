@@ -33,6 +33,8 @@ _FLAGS_ONLY = ("torch", "transformers", "deepspeed", "emad")
 _FLAGS = ("training", "requires_grad", "requires_grad_")
 _WRITING = frozenset(("data", "detach", "no_grad", "inference_mode", "load_state_dict", "weight"))
 _STORING = frozenset(("setattr", "delattr", "clear", "cache_clear", "pop", "register_buffer"))
+# A train() that uses one of these names swaps an EMA in by itself, so a swap must not call it again.
+_SWAPPING = frozenset(("copy_to", "average_parameters", "copy_params_from_ema_to_model", "shadow_params"))
 _ADAPTER_LAYERS_MAX = 4  # An adapter has at most this many layers with parameters: a base, two factors and a scale.
 # Merging and unmerging an adapter changes a weight tensor by at most _ROUNDINGS_MAX * finfo.eps * weight.abs().max().
 _ROUNDINGS_MAX = 4
@@ -202,7 +204,10 @@ def _is_small(layer: torch.nn.Module) -> bool:
 
 
 def _derives(layer: torch.nn.Module) -> bool:
-    return bool(_own_switches(layer.__class__)) and (_may_write(layer) or not _STORING.isdisjoint(_names_used(layer)))
+    if not _own_switches(layer.__class__):
+        return False
+    names = _names_used(layer)
+    return _SWAPPING.isdisjoint(names) and (_may_write(layer) or not _STORING.isdisjoint(names))
 
 
 def _may_write(layer: torch.nn.Module) -> bool:

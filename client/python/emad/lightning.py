@@ -12,9 +12,11 @@ from __future__ import annotations
 import copy
 import functools
 import importlib
+import inspect
 import json
 import os
 import sys
+import traceback
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, nullcontext
 from pathlib import Path
@@ -53,16 +55,39 @@ from ._warn import ModelWarning, warn
 from .torch import ModelEMA  # noqa: F401  # `import emad.lightning` must also provide emad.torch
 
 
+class _CallersLogger:
+    """Stands for the logger of the Lightning package that is logging, or else of the one that logged last."""
+
+    def __init__(self, loggers: Mapping[str, Any]) -> None:
+        self._loggers, self._last = loggers, loggers["lightning"]
+
+    def __getattr__(self, name: str) -> Any:
+        frames = traceback.walk_stack(inspect.currentframe())
+        callers = (str(frame.f_globals.get("__name__")).partition(".")[0] for frame, _ in frames)
+        self._last = next(filter(None, map(self._loggers.get, callers)), self._last)
+        return getattr(self._last, name)
+
+
 def _installed_packages() -> list[ModuleType]:
     """Imports whichever of Lightning's two packages are installed, starting with one that the script has imported."""
-    packages, failures = [], []
-    for name in sorted(("lightning.pytorch", "pytorch_lightning"), key=lambda name: name not in sys.modules):
+    names = sorted(("lightning.pytorch", "pytorch_lightning"), key=lambda name: name not in sys.modules)
+    is_chosen, packages, failures, settings = names[0] in sys.modules, [], [], []
+    for name in names:
         try:
             packages.append(importlib.import_module(name))
+            shared = vars(sys.modules["lightning_utilities.core.rank_zero"])
+            settings.append({key: shared[key] for key in ("log", "rank_zero_deprecation_category")})
         except Exception as error:  # noqa: BLE001  # If one package is broken, the other may still work.
             failures.append(error)
     if not packages:
         raise ImportError("emad.lightning needs Lightning: run 'pip install lightning'") from failures[0]
+    # Both packages log through one module, and each import points that at its own logger. Undo the second import's
+    # change. If the script has yet to import its package, that import will do nothing, so choose for each message.
+    if len(settings) == 2:
+        shared.update(settings[0])
+        if not is_chosen:
+            new, old = (one["log"] for one in settings)
+            shared["log"] = _CallersLogger({"lightning": new, "pytorch_lightning": old, "lightning_fabric": old})
     return packages
 
 

@@ -63,3 +63,22 @@ def test_the_script_may_import_its_package_last(run_python: Any) -> None:
         "assert issubclass(EMACallback, pytorch_lightning.Callback) and issubclass(EMACallback, lightning.Callback)"
     )
     assert done.returncode == 0, done.stderr
+
+
+LOGGING = """
+import logging.handlers
+logger, handler = logging.getLogger(pl.__name__), logging.handlers.BufferingHandler(1000)
+logger.addHandler(handler)
+pl.Trainer(logger=False)
+assert any("GPU available" in record.getMessage() for record in handler.buffer)
+logger.setLevel(logging.ERROR)
+pl.Trainer(logger=False)
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("imports", ["import {} as pl, emad.lightning", "import emad.lightning, {} as pl"])
+@pytest.mark.parametrize("package", ["lightning.pytorch", "pytorch_lightning"])
+def test_the_package_s_logger_keeps_the_trainer_s_messages(run_python: Any, package: str, imports: str) -> None:
+    done = run_python(imports.format(package) + LOGGING)
+    assert (done.returncode, done.stderr.count("GPU available")) == (0, 1), done.stderr

@@ -386,8 +386,13 @@ class Resumer:
         elif self._record.phase is Phase.LOADED and is_load:
             self._replace_values(Incoming(profiles, is_copy=True))
             return
+        session = self._session
+        starts_late = self._record.phase is Phase.FRESH and session.options.updates > 0
+        if starts_late and not self._inquiry.observe_job(script).is_loaded_late:
+            # The other profiles have the weights from before the script's loads, and no warm-up to forget them in.
+            profiles = dict.fromkeys(session.profiles(rules=()), profiles[session.options.profile])
         self.settle("edited")
-        self._session.topology.finish(lambda: self._actions.reseed(profiles))
+        session.topology.finish(lambda: self._actions.reseed(profiles))
 
     def assign(self, updates: int) -> None:
         """Sets the update count to a value that the script has assigned."""

@@ -186,3 +186,21 @@ def test_a_closure_may_update_the_ema(client, name, kind, caplog):
             optimizer.step(closure=closure)
         torch.testing.assert_close(ema.ema.weight, expected)
     assert not caplog.records
+
+
+def test_a_custom_optimizer_reads_and_sets_the_attributes_of_its_closure(client):
+    class Custom(torch.optim.SGD):
+        def step(self, closure):
+            closure.scale += 1
+            torch.enable_grad()(closure)()
+            return closure.loss
+
+    def closure():
+        closure.loss = 10 * closure.scale
+
+    model, closure.scale = torch.nn.Linear(2, 2), 0
+    optimizer = Custom(model.parameters(), 0.1)
+    with ModelEMA(model, optimizer=optimizer, client=client) as ema:
+        for step in (1, 2):
+            assert optimizer.step(closure=closure) == 10 * step
+            ema.update(model)

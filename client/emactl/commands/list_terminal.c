@@ -61,7 +61,7 @@ const char *list_state_text(const json_t *model)
 		return "unreadable";
 	if (state && strcmp(state, "aside") == 0)
 		return "archived";
-	if (json_is_true(closed))
+	if (json_is_true(closed) || json_object_get(model, "finished"))
 		return "finished";
 	/* A run is closed only when its last push is averaged. The ranks of a sharded one may leave a step incomplete. */
 	if (json_integer_value(json_object_get(model, "lag")) > 0 && json_integer_value(json_object_get(model, "world")) == 1)

@@ -166,7 +166,7 @@ static bool is_attached(const json_t *row)
 /* How a run without a trainer has come to its last step. An older daemon does not say whether the run is closed. */
 static bool is_interrupted(const json_t *row)
 {
-	return json_is_false(json_object_get(row, "closed"));
+	return json_is_false(json_object_get(row, "closed")) && !json_object_get(row, "finished");
 }
 
 /* Whoever starts the command before a second experiment under a name would take the first one for it. */

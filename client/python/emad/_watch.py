@@ -166,7 +166,7 @@ def _wait_for_new(daemons: Sequence[Connection], model: str, since_us: int, time
 
 def _is_interrupted(rows: Sequence[Any]) -> bool:
     """For a run without a trainer. An older daemon does not say whether the run is closed."""
-    return any(row.get("closed") is False for row in rows)
+    return any(row.get("closed") is False and not row.get("finished") for row in rows)
 
 
 def _tell_past(daemons: Sequence[Connection], model: str, until_step: Optional[int]) -> None:

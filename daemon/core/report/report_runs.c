@@ -251,8 +251,11 @@ void report_disk_members(bool *whole, const struct service *service, const char 
 		report_put(whole, row, "provisional", json_true());
 		report_put(whole, row, "closed", json_false());
 	}
-	if (is_locked(service, name))
+	if (is_locked(service, name)) {
+		if (json_is_true(json_object_get(row, "closed")))
+			report_put(whole, row, "finished", json_true());
 		report_put(whole, row, "closed", json_false());
+	}
 	report_put(whole, row, "disk_bytes", keeps ? report_number(runs.bytes) : json_null());
 	report_put(whole, row, "node",
 		   catalog_holder(service, name) ? json_string(catalog_holder(service, name)) : json_null());

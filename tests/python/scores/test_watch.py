@@ -186,6 +186,21 @@ def test_a_killed_run_is_called_interrupted(watch, client, name, caplog):
 
 
 @pytest.mark.long
+def test_a_finished_run_is_not_called_interrupted_during_an_evaluation(watch, client, name, caplog):
+    from ema_classes import Training
+
+    with (training := Training("ModelEMA", client=client, name=name).train(3)).ema:
+        state = training.saved()
+    with Training("ModelEMA", client=client, name=name).ema as evaluated:
+        evaluated.load_state_dict(state)
+        evaluated.state_dict()
+        assert [client.show(name)[key] for key in ("closed", "finished")] == [False, True]
+        assert [view.step for view in client.watch(name, until_step=3)] == [3]
+        for said in (caplog.text, watch(name, "--until-step", 3).end()[2]):
+            assert "ended" in said and "interrupted" not in said.replace(name, "")
+
+
+@pytest.mark.long
 def test_it_names_the_step_from_which_training_has_resumed(watch, client, name):
     state = {"w": numpy.zeros(2, numpy.float32)}
     with client.trainer(name, state) as trainer:

@@ -24,9 +24,9 @@ def every(request, monkeypatch):
 
 
 class Job:
-    def __init__(self, client, name, weights=None, optimizer="Adam", **options):
+    def __init__(self, client, name, weights=None, optimizer="Adam", model=None, **options):
         torch.manual_seed(0)
-        self.model = torch.nn.Sequential(torch.nn.Linear(8, 8), torch.nn.Linear(8, 8))
+        self.model = model or torch.nn.Sequential(torch.nn.Linear(8, 8), torch.nn.Linear(8, 8))
         if weights is not None:
             self.model.load_state_dict(weights)
         self.optimizer = OPTIMIZERS[optimizer](self.model.parameters(), 1e-3)
@@ -70,6 +70,28 @@ def test_a_job_whose_optimizer_has_no_state_resumes_too(client, name):
     first.ema.close()
     with pytest.warns(emad.ResumeWarning):
         assert Job(client, name, optimizer="SGD").load(first.checkpoint()).train(1).ema.updates == 29
+
+
+@pytest.mark.parametrize("optimizer", OPTIMIZERS)
+@pytest.mark.parametrize(("every", "start"), [(1, "related weights"), (4, "new head")], indirect=["every"])
+@pytest.mark.filterwarnings("error::emad.ResumeWarning", "ignore::emad.DaemonWarning")
+def test_a_second_fine_tuning_starts_its_own_ema_after_a_run_with_gaps(client, name, optimizer, every, start):
+    def fine_tuning(seed):
+        torch.manual_seed(0)
+        model = torch.nn.Sequential(*(torch.nn.Linear(8, 8) for _ in range(3)))
+        torch.manual_seed(seed)
+        model[2].reset_parameters() if start == "new head" else model[2].weight.data.add_(seed / 100)
+        return Job(client, name, optimizer=optimizer, model=model)
+
+    with (first := fine_tuning(1).train(3)).ema:
+        checkpoint = first.checkpoint()
+        first.ema.fence()
+        torch.nn.init.constant_(first.model[0].weight, torch.nan)
+        first.train(1).ema.flush()
+        first.load(checkpoint).train(40)
+    with (second := fine_tuning(2)).ema:
+        swap(second, None)
+        assert second.train(1).ema.updates == 1
 
 
 def swap(job, _):

@@ -71,7 +71,7 @@ def choose(parameters: Mapping[str, torch.Tensor]) -> list[str]:
     names = [name for name, value in parameters.items() if value.is_floating_point() and value.numel()]
     names = [name for name in names if parameters[name].requires_grad] or names
     names = [name for name in names if parameters[name].dim() > 1] or names
-    return names[:: len(names) // _TENSOR_COUNT + 1]
+    return names[::-1][:: len(names) // _TENSOR_COUNT + 1]  # Start at the end, where a fine-tuning has its new head.
 
 
 def vote(one: torch.Tensor, other: torch.Tensor) -> int:

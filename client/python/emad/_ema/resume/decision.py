@@ -66,6 +66,11 @@ class Run:
     """How a loaded state compares with the run's newest values. "rounded" means equal after rounding to 16 bits."""
     has_gaps: bool = False
     """Whether some steps' weights were never pushed, so that the daemon has no checksum to recognize them by."""
+    excludes_gaps: bool = False
+    """Whether the model's weights are unlikely to be from a step that every= skipped, even if they resemble the run.
+
+    Either the run has ended with a push at each step, or some tensors are unlike the run's, as a new head is.
+    """
     shared: int | None = None
     """The last step up to which the run and a loaded state have the same history, or None if they have none in common.
 
@@ -402,7 +407,7 @@ def _by_weights(facts: Facts, count: int) -> Decision:
         return Decision(Action.START_NEW, Reason.FRESH_OPTIMIZER)
     if run.match is Match.EARLIER:
         return Decision(Action.ROLL_BACK, Reason.EARLIER_WEIGHTS, run.match_step, step=_nearest(run, run.match_step))
-    may_be_uncopied = run.resembles and run.has_gaps
+    may_be_uncopied = run.resembles and run.has_gaps and not run.excludes_gaps
     has_progress = facts.optimizer == "stepped" or count
     may_have_progress = facts.optimizer == "stateless" and facts.is_every_auto
     seems_resumed = facts.updates or (run.resembles and has_progress) or (may_be_uncopied and may_have_progress)

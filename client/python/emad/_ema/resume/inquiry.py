@@ -168,7 +168,7 @@ class Inquiry:
         # The weights are assumed to resemble the stored EMA unless they can be compared with it. That is not possible
         # for a sharded model, because this rank's shard alone is not enough to judge.
         is_compared = not opening.is_sharded and mine.optimizer not in ("fresh", "absent")
-        resembles = not is_compared or runs.resemblance_votes(self._session, self._session.source.named()) > 0
+        resembles = not is_compared or sum(runs.resemblance_votes(self._session, self._session.source.named())) > 0
         run = Run(opening.current.step, resembles=resembles)
         return self.decide(Facts("peek", run, optimizer="fresh" if is_fresh else "stepped"))
 

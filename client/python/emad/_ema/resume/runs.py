@@ -77,7 +77,7 @@ def survey(
         likeness = topology.together(lambda: _compare(session, values) if is_due else "other", "read its EMA")
     # The daemon numbers the initial weights (step 0) as version 1, and each push adds a version. So the newest version
     # is step + 1, unless some steps were never pushed.
-    has_gaps = newest is not None and newest["version"] <= step
+    gaps = 0 if newest is None else step + 1 - newest["version"]
     current = replace(current, match=found.match, match_step=found.step, versions=steps, values=likeness)
     # Older daemons do not list archived runs, and have at most one.
     rows = history.get("archived", [{"id": None, "step": former.last_step}] if former.match is not Match.NONE else [])
@@ -92,9 +92,10 @@ def survey(
     is_same_run = is_shared or (state is not None and state.is_own)
     if is_same_run:
         current = replace(current, lineage="same")
-    votes = resemblance_votes(session, values or weights) if is_readable else 0
+    votes = resemblance_votes(session, values or weights) if is_readable else []
+    excludes_gaps = gaps > 0 and state is None and (-1 in votes or _pushed_each_step(session, step))
     is_rounded = values is not None and fingerprint is not None and fingerprint.is_rounded
-    mine = replace(current, has_gaps=has_gaps), archived, votes, is_rounded
+    mine = replace(current, has_gaps=gaps > 0, excludes_gaps=excludes_gaps), archived, sum(votes), is_rounded
     currents, archives, all_votes, are_rounded = zip(*topology.gather("the runs under the name", mine))
     if topology.plan is not None and not facts.is_shard_lost:
         currents = _with_shared_past(currents)
@@ -163,8 +164,8 @@ def has_version(session: Session, state: Incoming, step: int) -> bool:
     return False
 
 
-def resemblance_votes(session: Session, values: Tensors) -> int:
-    """Samples this rank's tensors, and returns how many resemble the run's EMA minus how many do not.
+def resemblance_votes(session: Session, values: Tensors) -> list[int]:
+    """Samples this rank's tensors, and returns 1 for each that resembles the run's EMA, and -1 for each that does not.
 
     This is not a collective.
     """
@@ -175,14 +176,23 @@ def resemblance_votes(session: Session, values: Tensors) -> int:
         session.client.view(session.name, tensors=only if session.client.is_remote else None, part=True) as view,
     ):
         ours = session.source.seed_of_view({name: view.tensor(name) for name in only or view if name in view})
-        votes = sum(
+        votes = [
             resemblance.vote(*(boxes_in({name: one[name]})[0] for one in (ours, values)))
             for name in names
             if canonical_name(name) in view
-        )
+        ]
         ours.clear()  # Closing the view would copy any tensors that are still referenced.
         return votes
-    return 0
+    return []
+
+
+def _pushed_each_step(session: Session, step: int) -> bool:
+    """Whether the step before the run's newest was averaged, refused or lost too. This is not a collective."""
+    with contextlib.suppress(Error):
+        shown = session.client.show(session.name)
+        is_single = any(row["step"] == step and row["calls"] == 1 for row in shown.get("slots", ()))
+        return is_single or shown.get("missed_step") == step - 1
+    return False
 
 
 def parameters_of(session: Session) -> dict[str, list[torch.Tensor]]:
@@ -287,4 +297,5 @@ def _weakest(runs: Sequence[Run]) -> Run:
         values=max((run.values for run in runs), key=("same", "rounded", "other").index),
         shared=None if any(run.shared is None for run in runs) else min(run.shared or 0 for run in runs),
         has_gaps=any(run.has_gaps for run in runs),
+        excludes_gaps=any(run.excludes_gaps for run in runs),
     )

@@ -807,7 +807,10 @@ class Client(Connection):
             _library.check(function(self._link.pointer(), *arguments))
 
     def close(self) -> None:
-        """Closes the connection with its trainers and views. No other thread may be using them."""
+        """Closes the connection with its trainers and views.
+
+        A thread that waits in watch() or view() gets ClosedError. No other thread may be using the trainers.
+        """
         self._link.close()
         for node in self.nodes:
             node.close()

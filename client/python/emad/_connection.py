@@ -60,8 +60,12 @@ class Handle:
     """Owns the C library's client. Trainers and views keep a reference to it, so that it is closed after them."""
 
     def __init__(self, library: ctypes.CDLL, pointer: c_void_p):
-        self.pointer = pointer
-        self.close = close_unless_program_ends(self, library.emad_client_close, pointer)
+        self.pointer: c_void_p | None = pointer
+        close_unless_program_ends(pointer, library.emad_client_close, pointer.value)
+
+    def close(self) -> None:
+        """Frees the C library's client as soon as no call in another thread has the pointer as an argument."""
+        self.pointer = None
 
 
 class Link:
@@ -102,14 +106,15 @@ class Link:
             )
 
     def pointer(self) -> c_void_p:
-        if self.is_closed:
-            raise ClosedError("the client is closed")
-        if self._node_count:
+        """Returns the C library's client for one call. Do not keep it, because that would delay close()."""
+        if self._node_count and not self.is_closed:
             raise ArgumentError(
                 f"this client reads what {self._node_count} daemons average together, by view(), watch(), export() and "
                 "scores(). For all else ask one of .nodes"
             )
-        return self.handle.pointer
+        if self.is_closed or (pointer := self.handle.pointer) is None:
+            raise ClosedError("the client is closed")
+        return pointer
 
     def remember(self, opened: Closes) -> None:
         """Registers a trainer or a view to be closed together with the connection."""
@@ -266,7 +271,7 @@ def deadline_of(client: Connection, timeout: float | None) -> Deadline:
     link = link_of(client)
     return Deadline(
         _library.load(),
-        link.pointer(),
+        link.pointer,
         client.timeout if timeout is None else timeout,
         timeout is None and link.timeout is None,
     )

@@ -228,7 +228,7 @@ def _ask(version: Version, kept_as: Any = None, **members: Any) -> CScored:
 
     def waiting() -> None:
         deadline = Deadline(
-            _library.load(), link_of(client).pointer(), max(client.timeout, WRITE_SECONDS), is_renewed=True
+            _library.load(), link_of(client).pointer, max(client.timeout, WRITE_SECONDS), is_renewed=True
         )
         _library.in_slices(asking, deadline.seconds, _library.check, deadline.left)
 

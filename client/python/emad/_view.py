@@ -471,7 +471,6 @@ def open_view(
         options.tensor_count = len(tensors)
     handle = c_void_p()
     arguments = (
-        link_of(client).pointer(),
         _library.text(model, "model"),
         None if profile is None else _library.text(profile, "profile"),
         None if step is None else byref(c_uint64(step_number(step))),
@@ -482,7 +481,7 @@ def open_view(
 
     def opening(slice_ms: int) -> int:
         options.timeout_ms = slice_ms
-        return library.emad_view_open_elements(*arguments)
+        return library.emad_view_open_elements(link_of(client).pointer(), *arguments)
 
     if min_step or step is not None:
         wait_in_slices(client, opening, timeout)
@@ -491,8 +490,9 @@ def open_view(
             _library.check(opening(milliseconds(timeout)))
     view = View(client, model, profile, handle, served, tensors is not None)
     view._may_be_part = part  # noqa: SLF001  # this is the factory of View, whose constructor is public API
-    link_of(client).remember(view)
-    for text in library.emad_view_warning(handle).decode().splitlines():
+    warnings = library.emad_view_warning(handle).decode().splitlines()
+    link_of(client).remember(view)  # From here on, Client.close() in another thread may free the handle.
+    for text in warnings:
         warn(f"'{model}': {text}")
     return view
 
@@ -501,8 +501,8 @@ def open_to_keep(client: Connection, model: str, profile: Optional[str], min_ste
     """Opens a view without tensors at a single daemon, as soon as that can write the version without holding up updates."""
     library, handle = _library.load(), c_void_p()
     names = _library.text(model, "model"), None if profile is None else _library.text(profile, "profile")
-    pointer = link_of(client).pointer()
-    wait_in_slices(client, lambda slice_ms: library.emad_view_open_to_keep(pointer, *names, min_step, slice_ms, byref(handle)), timeout)
+    opening, pointer = library.emad_view_open_to_keep, link_of(client).pointer
+    wait_in_slices(client, lambda slice_ms: opening(pointer(), *names, min_step, slice_ms, byref(handle)), timeout)
     view = View(client, model, profile, handle, is_part=True)
     link_of(client).remember(view)
     return view
@@ -512,9 +512,9 @@ def await_to_watch(client: Connection, model: str, profile: Optional[str], min_s
     """Waits until a single daemon has that step or a later one, in a run that can no longer be undone."""
     library, handle = _library.load(), c_void_p()
     names = _library.text(model, "model"), None if profile is None else _library.text(profile, "profile")
-    opening = functools.partial(library.emad_view_open_to_watch, link_of(client).pointer(), *names, min_step)
+    opening, pointer = library.emad_view_open_to_watch, link_of(client).pointer
     try:
-        wait_in_slices(client, lambda slice_ms: opening(slice_ms, byref(handle)), timeout)
+        wait_in_slices(client, lambda slice_ms: opening(pointer(), *names, min_step, slice_ms, byref(handle)), timeout)
     finally:
         library.emad_view_close(handle)
 

@@ -107,7 +107,7 @@ def _reports(raised: list[BaseException]) -> Generator[int, Any, None]:
 class Deadline:
     """The deadline of a wait that spans several libemad calls. With `is_renewed`, the daemon's progress extends it."""
 
-    def __init__(self, library: ctypes.CDLL, client: ctypes.c_void_p, seconds: float, is_renewed: bool):
+    def __init__(self, library: ctypes.CDLL, client: Callable[[], ctypes.c_void_p], seconds: float, is_renewed: bool):
         self.seconds = seconds
         self._library = library
         self._client = client
@@ -121,7 +121,7 @@ class Deadline:
         Call it each time one of the wait's short libemad calls times out.
         """
         work = _abi.CWork()
-        self._library.emad_client_work(self._client, ctypes.byref(work))
+        self._library.emad_client_work(self._client(), ctypes.byref(work))
         reported_at = work.reported_us / 1e6
         if reported_at > max(self._since, time.monotonic() - LOG_SECONDS):
             self._log.note(work)

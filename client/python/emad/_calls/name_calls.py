@@ -51,5 +51,5 @@ def keep_run_open(client: Connection, name: str, owner: object) -> Callable[[], 
 
 
 def _ask(client: Connection, name: str, is_locked: bool, timeout: float | None) -> None:
-    arguments = link_of(client).pointer(), _library.text(name, "model"), is_locked, _library.milliseconds(timeout)
-    _library.check(_library.load().emad_name_lock(*arguments))
+    arguments = _library.text(name, "model"), is_locked, _library.milliseconds(timeout)
+    _library.check(_library.load().emad_name_lock(link_of(client).pointer(), *arguments))

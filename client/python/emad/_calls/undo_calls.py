@@ -40,7 +40,7 @@ def cancel(client: Connection, name: str, timeout: float | None) -> None:
 
 def _ask(client: Connection, name: str, action: int, timeout: float | None = None) -> tuple[str, int]:
     library, found, step = _library.load(), c_uint64(), c_uint64()
-    arguments = link_of(client).pointer(), _library.text(name, "model"), action, 0, _library.milliseconds(timeout)
+    arguments = _library.text(name, "model"), action, 0, _library.milliseconds(timeout)
     with reported(library):
-        _library.check(library.emad_undo(*arguments, byref(found), byref(step)))
+        _library.check(library.emad_undo(link_of(client).pointer(), *arguments, byref(found), byref(step)))
     return f"{found.value:016x}" if found.value else "", step.value

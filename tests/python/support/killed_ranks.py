@@ -13,6 +13,7 @@ import emad.torch
 import torch
 import torch._dynamo  # which fully_shard would import in each rank
 import torch.distributed as dist
+from gloo_workers import use_one_worker
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
@@ -75,6 +76,7 @@ class Folder:
 
 def train(folder: Folder, start: int, rank: int, world: int, layout: str, before: str, options: dict[str, Any]) -> None:
     """before: the weights with which the training begins. options: of ModelEMA."""
+    use_one_worker()
     dist.init_process_group("gloo", init_method=f"file://{folder.path}/group{start}", rank=rank, world_size=world)
     folder.pass_point(start)
     plain = Net()

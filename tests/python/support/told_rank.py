@@ -17,6 +17,7 @@ import torch
 import torch.distributed as dist
 from emad._group.new_layout import _Carrier
 from emad._group.shards import Plan
+from gloo_workers import use_one_worker
 from torch import nn
 
 with contextlib.suppress(ImportError):  # imported here once, and not by each rank
@@ -41,6 +42,7 @@ class Place(NamedTuple):
                     raise OSError(ctypes.get_errno(), f"cannot enter the network {self.namespace}")
             os.environ["GLOO_SOCKET_IFNAME"] = "cable"
         address, port = self.store
+        use_one_worker()
         dist.init_process_group("gloo", init_method=f"tcp://{address}:{port}", rank=self.rank, world_size=self.world)
 
 

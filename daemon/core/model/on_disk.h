@@ -128,6 +128,7 @@ struct snapshots {
 	uint64_t skipped_count; /* versions that were not archived since one was */
 	bool is_rewind_due;     /* to rewind_step, once the loads of the model's job are final */
 	uint64_t rewind_step;
+	bool is_last_due;       /* the trainers have finished, and snapshots_finish has not acted on that yet */
 	struct snapshot_profile profiles[PROFILE_COUNT_MAX];
 };
 

@@ -207,6 +207,7 @@ static void finished_note(struct model *model, uint32_t rank, uint64_t final_ste
 		return;
 	model->facts.closed = true;
 	model->facts.final_step = final_step;
+	model->snapshots.is_last_due = true;
 	saved_state_change(model);
 }
 

@@ -22,6 +22,7 @@
 #include "daemon/core/state/due.h"
 #include "daemon/core/state/shutdown.h"
 #include "daemon/core/store/checkpoint.h"
+#include "daemon/core/store/snapshots.h"
 
 /*
  * Lets a successor that has its memory take over from its predecessor. First it fences the predecessor's trainers, so that no
@@ -86,6 +87,7 @@ static void model_process(struct service *service, const struct instant *now, st
 		saved_state_note(model);
 	service_update_begin(service, now, model);
 	growth_sweep(service, now, model);
+	snapshots_finish(service, now, model);
 	checkpoint_settle(service, now, model);
 	eviction_advance(service, now, model);
 	undo_sweep(service, now, model);

@@ -344,6 +344,29 @@ void snapshots_adopted(struct service *service, const struct instant *now, struc
 		begin(service, now, model, profiles);
 }
 
+void snapshots_finish(struct service *service, const struct instant *now, struct model *model)
+{
+	const struct slot_header *newest;
+	uint32_t profiles = 0;
+
+	if (!model->snapshots.is_last_due || !model_is_closed(model) || on_disk_busy(model))
+		return;
+	model->snapshots.is_last_due = false;
+	newest = versions_newest(&model->versions);
+	if (model_is_blank(model) || model_newest_is_old(model) || model->facts.final_step <= newest->step)
+		return;
+	profiles_sync(model);
+	for (uint32_t p = 0; p < model->geometry->profile_count; p++) {
+		const struct profile *profile = &model->geometry->profiles[p];
+		const struct snapshot_profile *kept = on_disk_snapshots(model, profile->name);
+		const bool is_written = kept && kept->has_step && kept->step == newest->step;
+
+		if (!is_written && retention_due(model->facts.final_step, newest->step, profile->schedule.snapshot))
+			profiles |= 1U << p;
+	}
+	begin(service, now, model, profiles);
+}
+
 /* Orders the version that has waited, if no update has taken its slot. */
 void snapshots_resume(struct service *service, const struct instant *now, struct model *model)
 {

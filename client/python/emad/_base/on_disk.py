@@ -87,7 +87,7 @@ class DiskCheck:
         # "lag" counts the pushes that the daemon has yet to average. Wait for them, unless "waits_for" says that they
         # depend on someone else, such as a rank that has not pushed that step and may never do so.
         is_updating = shown["lag"] and not shown["waits_for"]
-        is_unfinished = is_leaving or is_updating or checkpoint["writing"]
+        is_unfinished = is_leaving or is_updating or checkpoint["writing"] or shown.get("snapshot_pending")
         if is_unfinished:
             return checkpoint
         if checkpoint["failures"]:

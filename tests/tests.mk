@@ -12,6 +12,7 @@ FUZZ_SECONDS ?= 60
 CRASH_KILLS ?= 500
 SOAK_SECONDS ?= 60
 FAULTS_ROUNDS ?= 10
+LIVES ?= 300
 EMAD_TEST_BASE_SEED ?= 1
 
 .PHONY: tests-build tests-run fuzz-run bench-run bench-large-run check-gpu
@@ -111,6 +112,7 @@ faults_jobs := $(patsubst %,faults:%,$(filter $(faults_longest),$(faults_program
 	$(patsubst %,faults:%,$(filter-out $(faults_longest),$(faults_programs)))
 faults_needs := $(faults_programs) $(scarce_programs)
 network_jobs := $(patsubst %,python:%,$(call marked,network))
+preemption_jobs := python:tests/python/distributed/test_preemption.py:-k:uninterrupted
 mounts_jobs := python:tests/python/storage/test_network_mount.py
 released_files := $(wildcard tests/python/*/test_released*.py)
 # Files that have a target of their own run there. The longest file runs in two processes.
@@ -245,6 +247,9 @@ check-faults: ## Long tests: every allocation of a start fails, every bit of a c
 	$(call set_up)
 	+@$(inner) BUILD=asan build/asan/tests/integration/emad_scarce
 	$(call run_with_python,faults,EMAD_TEST_ALL=1 EMAD_TEST_ROUNDS=$(FAULTS_ROUNDS))
+check-preemption: ## Long tests: LIVES (300) random jobs on several nodes are killed and requeued; half an hour
+	$(call set_up)
+	$(call run_with_python,preemption,EMAD_TEST_LIVES=0:$(LIVES))
 check-mounts: ## Long tests: runs on two nodes, and the file commands, on a mount that behaves like NFS; needs root
 	$(call set_up,,mounts)
 	$(call run_with_python,mounts,EMAD_TEST_MOUNTS=1)

@@ -71,6 +71,15 @@ int shard_init(struct shard *shard, const char *name, const struct safetensors *
 	return 0;
 }
 
+bool shard_lineage(const struct safetensors *contents, struct lineage *ret_lineage)
+{
+	const struct json_slice mark = json_slice_member(metadata_of(contents, "emad.attributes"), "emad.nodes");
+	char text[LINEAGE_TEXT_BYTES];
+
+	return json_slice_string(json_slice_member(mark, "lineage"), text, sizeof(text)) && text[0] &&
+	       lineage_parse(text, strlen(text), ret_lineage);
+}
+
 /* ---- choosing ---------------------------------------------------------------------------------------------------- */
 
 static bool is_same_layout(const struct shard_mark *one, const struct shard_mark *other)

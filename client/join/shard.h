@@ -8,6 +8,7 @@
 
 #include "client/files/warnings.h"
 #include "proto/format/safetensors.h"
+#include "proto/util/lineage.h"
 
 /* The tensor whose average shows which steps went into a shard (PROTOCOL.md). It is not part of the model. */
 #define SHARD_STEPS_TENSOR "emad.steps"
@@ -36,6 +37,9 @@ typedef int shard_reader(void *context, uint32_t index, uint64_t offset, void *b
 
 /* STATUS_ECORRUPT: the attribute's numbers contradict each other. */
 int shard_init(struct shard *shard, const char *name, const struct safetensors *contents, struct reason *reason);
+
+/* Reads the lineage that a job on several nodes has given to a version. Returns false if the version has none. */
+bool shard_lineage(const struct safetensors *contents, struct lineage *ret_lineage);
 
 /* Whether two shards of one step are parts of one version. */
 bool shard_marks_match(const struct shard_mark *one, const struct shard_mark *other);

@@ -166,8 +166,10 @@ static int mark_read(struct stored_checkpoint *checkpoint, struct reason *reason
 	code = input_file_begin_reading(path, &file, &contents, reason);
 	if (code == 0)
 		code = shard_init(&shard, input_file_name(path), contents, reason);
-	if (code == 0)
+	if (code == 0) {
 		checkpoint->mark = shard.mark;
+		(void)shard_lineage(contents, &checkpoint->job);
+	}
 	if (code == 0 && !shard.mark.has_launch)
 		checkpoint->mark.launch = checkpoint->manifest->ballot;
 	input_file_close(&file);

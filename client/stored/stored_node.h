@@ -23,7 +23,8 @@ struct stored_checkpoint {
 	char *path; /* owned */
 	struct generation_name name;
 	struct stored_manifest *manifest; /* owned; NULL until it is loaded */
-	struct shard_mark mark;           /* known once it is loaded */
+	struct shard_mark mark;           /* known once it is loaded, like the next member */
+	struct lineage job;               /* from shard_lineage; empty if the version has none */
 };
 
 struct stored_checkpoints {

@@ -10,6 +10,8 @@
 #include <string.h>
 #include <unistd.h>
 
+static const uint64_t ANY_STEP = NO_STEP - 1;
+
 bool stored_run_exists(const char *directory, const char *model)
 {
 	struct paths children = {.items = NULL};
@@ -81,11 +83,27 @@ static bool is_replica(struct stored_node *node, struct stored_node *newest)
 	return false;
 }
 
+/* Until a run has been on several nodes, its daemon's lineage serves as the job's. */
+static const struct lineage *lineage_of(const struct stored_checkpoint *checkpoint)
+{
+	return checkpoint->job.count > 0 ? &checkpoint->job : &checkpoint->manifest->lineage;
+}
+
+/* The last step that two nodes share in the job's lineage. ANY_STEP: they are on one branch. NO_STEP: it is unknown. */
+static uint64_t shared_step(const struct stored_node *one, const struct stored_node *other)
+{
+	if (!one->head || !other->head || one->head->job.count + other->head->job.count == 0)
+		return NO_STEP;
+	return lineage_shared(lineage_of(one->head), lineage_of(other->head), ANY_STEP);
+}
+
 static enum stored_role role_of(struct stored_node *node, struct stored_node *newest)
 {
 	/* Before the first checkpoint there may be snapshots, and only their marks tell runs apart. */
 	if (node == newest || !newest->head)
 		return ROLE_CURRENT;
+	if (shared_step(node, newest) != NO_STEP)
+		return shared_step(node, newest) == ANY_STEP ? ROLE_CURRENT : ROLE_FORMER;
 	if (!node->head || node->head->mark.run != newest->head->mark.run)
 		return ROLE_UNRELATED;
 	if (newest->head->mark.run == 0 && newest->head->mark.node_count == 1)
@@ -140,7 +158,9 @@ void stored_run_close(struct stored_run *run)
 bool stored_run_steps(const struct stored_run *run, const struct stored_node *node, uint64_t *ret_step_max)
 {
 	/* A node that has left does not know which of its steps a resume has abandoned. The current nodes do. */
-	*ret_step_max = node->role == ROLE_CURRENT ? UINT64_MAX : run->first_step;
+	const uint64_t shared = shared_step(node, run->nodes);
+
+	*ret_step_max = node->role == ROLE_CURRENT ? UINT64_MAX : shared != NO_STEP ? shared : run->first_step;
 	return node->role != ROLE_UNRELATED && *ret_step_max > 0;
 }
 

@@ -113,6 +113,19 @@ static bool has_profile(const struct stored_manifest *manifest, const char *prof
 	return false;
 }
 
+/*
+ * A node that has missed a launch may still have snapshots of steps that the job has abandoned. Those of a launch that
+ * no checkpoint knows yet come after the newest checkpoint.
+ */
+static bool is_abandoned(const struct stored_run *run, const struct safetensors *contents, uint64_t step)
+{
+	const struct stored_checkpoint *head = run->nodes->head;
+	struct lineage job;
+
+	return head && step <= head->name.step && shard_lineage(contents, &job) &&
+	       lineage_shared(&job, &head->job, step) < step;
+}
+
 /* A daemon moves the snapshots of other runs and of abandoned steps aside only when it writes the next one. */
 static bool is_of_run(const struct stored_run *run, const struct stored_node *node, const struct safetensors *contents,
 		      uint64_t step)
@@ -146,10 +159,12 @@ static int group_add(struct group *group, const struct stored_run *run, const st
 	if (code == 0) {
 		const uint64_t step =
 			json_slice_number(json_slice_of(safetensors_metadata_get(contents, "emad.step")), 0);
+		const bool is_kept = !is_abandoned(run, contents, step);
 
 		shard->contents = NULL;
-		group->paths[group->count++] = snapshot->path;
-		if (!group->anchor && is_of_run(run, snapshot->node, contents, step)) {
+		if (is_kept)
+			group->paths[group->count++] = snapshot->path;
+		if (is_kept && !group->anchor && is_of_run(run, snapshot->node, contents, step)) {
 			group->anchor = shard;
 			group->step = step;
 		}

@@ -117,6 +117,8 @@ static void register_reply(struct call *call, struct model *model, const struct 
 	char report[REPORT_BYTES_MAX], standing[STANDING_BYTES_MAX], warning[WARNING_BYTES_MAX];
 	const char *unreachable = call->service->facts.unreachable;
 	const char *archived = model->notice.epoch == model->segments.records[wish->rank].epoch ? model->notice.report : "";
+	/* A trainer that restores a saved EMA brings the values of the tensors that the run lacks. */
+	const bool adapts = wish->resume == RESUME_ADAPT && wish->rewind != REWIND_RESTORE;
 	size_t used;
 
 	registration_report(model, report, sizeof report - strlen(archived));
@@ -132,7 +134,7 @@ static void register_reply(struct call *call, struct model *model, const struct 
 	reply_set(&reply, updates, newest ? newest->updates : 0);
 	reply_set(&reply, version, newest ? newest->version : 0);
 	reply_set(&reply, stage_count, model->stage_count);
-	registration_warning(model, wish->resume == RESUME_ADAPT, wish->rank, wish->doubt.text[0] || !unreachable ? wish->doubt.text : unreachable,
+	registration_warning(model, adapts, wish->rank, wish->doubt.text[0] || !unreachable ? wish->doubt.text : unreachable,
 	                     warning, sizeof warning);
 	if (rights_tells(call, model))
 		reply_set(&reply, report, text_of(report));

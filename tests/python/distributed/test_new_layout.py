@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.kill, need_gloo, need_dcp]
 
 DECAYS = {"ema": 0.5, "slow": 0.75, "slower": 0.875}  # more averages than a daemon has stages
 EXCHANGES = [
-    *(("all_gather", number) for number in range(15)),
+    *(("all_gather", number) for number in range(24)),
     *(("exchange", number) for number in range(len(DECAYS))),
 ]
 GIFTS = [("_push", number) for number in range(2 * len(DECAYS))]  # when the ranks give the averages to their daemons
@@ -52,15 +52,18 @@ class Job:
         with self.ranks(places, **options) as ranks:
             said = [text for text, _ in do_all(ranks, "failure")]
             if not any(said):
-                found = do_all(ranks, "averages", list(DECAYS))[0][0]
-                assert found == (self.step, [average.tobytes() for average in self.averages])
-                self.step += 1
-                do_all(ranks, "update", self.step)
-                whole = np.frombuffer(do_all(ranks, "whole")[0][0], "f4").reshape(ROWS, ContinuedTraining.columns)
-                for average, decay in zip(self.averages, DECAYS.values()):
-                    average += (whole - average) * np.float32(1 - decay)
-                assert do_all(ranks, "flush") == [("", [])] * len(ranks)
+                self.advance(ranks)
         return said
+
+    def advance(self, ranks):
+        found = do_all(ranks, "averages", list(DECAYS))[0][0]
+        assert found == (self.step, [average.tobytes() for average in self.averages])
+        self.step += 1
+        do_all(ranks, "update", self.step)
+        whole = np.frombuffer(do_all(ranks, "whole")[0][0], "f4").reshape(ROWS, ContinuedTraining.columns)
+        for average, decay in zip(self.averages, DECAYS.values()):
+            average += (whole - average) * np.float32(1 - decay)
+        assert do_all(ranks, "flush") == [("", [])] * len(ranks)
 
     def die(self, places, moment):
         """The last rank dies, and the others end with it."""
@@ -72,6 +75,7 @@ class Job:
     def end_apart(self, places):
         """The second node's daemon dies, and then the first node averages a step alone."""
         with self.ranks(places) as ranks:
+            self.advance(ranks)
             places[1].kill()
             ranks[0].do("update", 100)
             assert ranks[0].do("flush") == ("", [])
@@ -82,6 +86,7 @@ class Job:
     def stop_apart(self, places):
         """The second rank dies, and the first node averages a step alone. Then both daemons end, and go on from disk."""
         with self.ranks(places) as ranks:
+            self.advance(ranks)
             ranks[1].process.kill()
             ranks[0].do("update", 100)
             assert ranks[0].do("flush") == ("", [])
@@ -163,11 +168,9 @@ def test_the_newest_whole_average_is_found():
 
 
 @pytest.mark.long
-def test_other_layouts_need_a_word(tmp_path, name):
+@pytest.mark.parametrize("resume", ["auto", "must"])
+def test_a_resume_by_name_takes_another_layout(tmp_path, name, resume):
     with running_nodes(tmp_path) as (a, b), told_ranks() as begin:
-        for places, expected in (([a, a, b, b], ""), ([a, b, b], "resume='adapt' resumes it")):
-            ranks = begin(places, name, ContinuedTraining)
-            assert all(expected in text and bool(text) == bool(expected) for text, _ in do_all(ranks, "failure"))
-            for rank in ranks:
-                rank.process.kill()
-                rank.process.join()
+        job = Job(begin, name)
+        assert not any(job.train([a, a, b, b]))
+        assert not any(job.train([a, b, b], resume=resume))

@@ -92,7 +92,7 @@ TABLE = {
         (Facts("use", UNKNOWN, mismatch="layout", optimizer="stepped", is_sharded=True),
          Action.ADAPT, Reason.MISMATCH, 0, 0),
     "lost shard starts a new run":
-        (Facts("use", NEWEST, is_shard_lost=True), Action.START_NEW, Reason.SHARD_LOST, 0, 0),
+        (Facts("use", NEWEST, is_moved=True, loss="no shard"), Action.START_NEW, Reason.SHARD_LOST, 0, 0),
     # A run with gaps has not copied every step, so weights that it does not know may still be its own.
     "similar weights of a run with gaps and a fresh optimizer start a new run":
         (Facts("use", GAPS, optimizer="fresh"), Action.START_NEW, Reason.SIMILAR_WEIGHTS, 0, 0),

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 import emad.torch
 import torch
 import torch.distributed as dist
+from emad._ema.resume.actions import Actions
 from emad._group.new_layout import _Carrier
 from emad._group.shards import Plan
 from gloo_workers import use_one_worker
@@ -130,14 +131,23 @@ class ContinuedTraining(ShardedTraining):
 
     def __init__(self, rank: int, options: dict[str, Any]):
         dies_at, self.error = options.pop("dies_at", None), ""
-        if dies_at is not None and rank == dist.get_world_size() - 1:
-            self.die_at(*dies_at)
         try:
             super().__init__(rank, options)
-        except (emad.Error, RuntimeError) as error:  # RuntimeError: another rank has died
+        except emad.Error as error:
             self.error = str(error)
-            if dies_at is not None:
-                os._exit(2)  # otherwise other ranks would wait for this one
+        if dies_at is not None:
+            reshard = Actions._reshard
+
+            def reshard_and_die(actions: Actions) -> None:
+                if rank == dist.get_world_size() - 1:
+                    self.die_at(*dies_at)
+                try:
+                    reshard(actions)
+                finally:
+                    os._exit(2)  # otherwise other ranks would wait for this one
+
+            Actions._reshard = reshard_and_die
+            self.ema.update(self.model)
 
     @staticmethod
     def die_at(name: str, number: int) -> None:
@@ -164,13 +174,14 @@ class ContinuedTraining(ShardedTraining):
 
 
 class MovedTraining(ContinuedTraining):
-    """Counts what it gets over the network until its average goes on."""
+    """Counts what it gets over the network until it has read its shard of the EMA."""
 
     columns = COLUMNS
 
     def __init__(self, rank: int, options: dict[str, Any]):
         before = received()
         super().__init__(rank, options)
+        self.ema.state_dict()
         self.count = received() - before
 
     def received(self) -> int:

@@ -536,7 +536,7 @@ class Engine:
         source.adopt(lambda: None if session.options.resume == "never" else names_in(rows()))
         if session.options.resume == "adapt" and rows():
             source.check_adaptable({row["name"]: tuple(row["shape"]) for row in rows()})
-        if topology.plan is not None and source.attributes():
+        if session.mark or (topology.plan is not None and source.attributes()):
             # A sharded EMA registers with attributes that describe its shards, and these would replace all attributes
             # of the stored run. rows() calls session.show(), which remembers the stored ones so that they are kept.
             rows()

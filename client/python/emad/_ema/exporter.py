@@ -17,7 +17,7 @@ from .._client import Exported, tell_overflow
 from .._connection import link_of
 from .._group.nodes_save import save_parts
 from .._push.arguments import json_text
-from .._ranks.node_boxes import MARK, parts_of
+from .._ranks.node_boxes import parts_of
 from .._tensors import served_name, served_number, torch_dtype
 from .._warn import MetricWarning, warn
 from .callbacks import training_goes_on
@@ -146,7 +146,7 @@ def _save_values(
     plan = topology.plan if topology.has_other_nodes else None
     tied = source.tied() if topology.plan is None else topology.plan.tied
     parts = {name: boxes for name, boxes in parts_of(values).items() if not (tied_once and name in tied)}
-    attributes = {key: value for key, value in {**session.attributes, **source.attributes()}.items() if key != MARK}
+    attributes = {**session.attributes, **source.attributes()}
     fields = {
         "model": session.name, "profile": profile, "schedule": session.profiles().get(profile, "").partition(";")[0],
         "step": step, "updates": step, "attributes": json_text(attributes, "attributes").decode(),

@@ -63,7 +63,7 @@ class Options:
         attributes: JSON values that are stored with the EMA for its readers.
         wire: The dtype in which weights travel to a daemon on another host, as for ``Client.trainer``.
         group: The process group that holds the model, if it cannot be inferred, as with pipeline parallelism.
-        former_urls: With ``resume="adapt"`` on fewer nodes than before, the daemon URLs of the removed nodes.
+        former_urls: The daemon URLs of nodes that have left the job. Only a resume without a saved state needs them.
         posthoc: Keep two extra EMAs, and snapshot both at this interval in steps. After the run, ``emactl tune`` uses
             the snapshots to find the best EMA length. Aim for 20 or more snapshots. The first update reports the cost
             in memory and disk.

@@ -22,8 +22,8 @@ from .._errors import (
     TimeoutError,
 )
 from .._group import together
-from .._group.copies import await_step
-from .._ranks.node_boxes import box_of
+from .._group.copies import await_step, name_of_run
+from .._ranks.node_boxes import MARK, box_of
 from .._ranks.patience import Patience
 from .._tensors import served_name, served_number
 from .._warn import DaemonWarning, warn
@@ -274,9 +274,12 @@ class Reader:
             # not pushed the last update, so save the last count before that push was due.
             count = count._replace(updates=step if step > count.updates else step + pusher.every.value - 1)
         counters = {name: (version.updates, version.calls) for name, version in versions.items()}
-        lineage = (shown or (self._show() if self._session.is_open else {})).get("lineage", "")
-        record = self._session.record
-        return Header(count, step, pusher.every.chosen, main, counters, *record.ids, lineage, record.name)
+        shown = shown or (self._show() if self._session.is_open else {})
+        ids, name, lineage = self._session.record.ids, self._session.name, shown.get("lineage", "")
+        if of_job := shown.get("attributes", {}).get(MARK, {}).get("lineage"):
+            # A checkpoint may get the header of any rank, so leave out whatever is known to this rank's daemon alone.
+            ids, name, lineage = ids if self._session.topology.has_other_nodes else ((), ()), name_of_run(name), of_job
+        return Header(count, step, pusher.every.chosen, main, counters, *ids, lineage, name)
 
     def _read(self, profile: str, step: int | None, consume: Consume, known: tuple[int, int]) -> Version:
         session, name = self._session, self._locate().version

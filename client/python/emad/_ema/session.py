@@ -28,9 +28,10 @@ from .._errors import (
     ManifestError,
     NoModelError,
     NoProfileError,
+    NoVersionError,
     ProfileError,
 )
-from .._group.together import common_step
+from .._group.whole import whole_shapes
 from .._lacks import drops_buffers
 from .._models.modules import canonical_name, without_fabric
 from .._models.optimizers import made_in_first_step
@@ -78,6 +79,8 @@ class Session:
         It is also None after an interrupted attempt to register, which may or may not have replaced the old handle.
         """
         self.attributes = dict(options.attributes or {})
+        self.mark: Mapping[str, Any] = topology.mark("") if topology.has_other_nodes else {}
+        """The run's attribute `emad.nodes`. It is empty unless the run is or was on several nodes."""
         self.optimizers: list[weakref.ref[Any]] = []
         # True if any rank has an optimizer. A frozen pipeline stage has none, but must make the same collective calls.
         self.has_optimizer = False
@@ -271,7 +274,8 @@ class Session:
             self.commit(specification=specification, mismatch=mismatch, refusal=refusal or ManifestError(text))
         else:
             self.commit(specification=specification, mismatch=mismatch, refusal=refusal)
-            self._align_nodes()
+            self.topology.together(self._keep_mark, "read its shard of the EMA")
+            self.topology.registered(self.registered(), self.client.timeout)
 
     def register(
         self, start: Tensors, step: int, resume: str, rewind: str = "refuse", profiles: Mapping[str, str] | None = None,
@@ -347,12 +351,13 @@ class Session:
     def bring_back(self, run: str | None) -> None:
         """Makes an archived run the current one. This is a collective: all ranks must call it.
 
-        The caller must call join() afterwards, even if this fails.
+        The caller must call join() afterwards, even if this fails. With several nodes, those that pass None keep
+        their current run.
         """
         self._close_trainer()
 
         def exchange() -> None:
-            if self.topology.rank == 0:
+            if self.topology.rank == 0 and (run or not self.topology.has_other_nodes):
                 due = time.monotonic() + self.client.timeout
                 while any(row["present"] for row in (self.show() or {}).get("ranks", ())) and time.monotonic() < due:
                     time.sleep(_POLL_SECONDS)  # The daemon refuses to exchange a run while a trainer is attached to it.
@@ -362,7 +367,26 @@ class Session:
         self.topology.together(exchange, "restore the archived run")
 
     def send_attributes(self) -> None:
-        self.registered().set_attributes({**self.attributes, **self.source.attributes()})
+        self.registered().set_attributes({**self.attributes, **self._own_attributes()})
+
+    def set_mark(self, mark: Mapping[str, Any]) -> None:
+        """Sets the attribute `emad.nodes` of the versions that follow."""
+        if mark != self.mark:
+            self.show()  # This fetches the run's other attributes, which must stay.
+            self.registered().set_attributes({**(self._all_attributes() or {}), MARK: mark})
+            self.mark = mark
+
+    def stored_mark(self, model: str | None = None) -> tuple[Mapping[str, Any], float]:
+        """Returns the attribute `emad.nodes` of the newest version, and the time at which that was published.
+
+        `model` names an archived run to read instead of the current one.
+        """
+        with (
+            contextlib.suppress(NoModelError, NoProfileError, NoVersionError),
+            self.client.view(model or self.name, tensors=[], part=True) as view,
+        ):
+            return view.attributes.get(MARK) or {}, view.published
+        return {}, 0.0
 
     def keep_run_open(self) -> None:
         """Marks the run as unfinished until the job registers again or closes.
@@ -465,42 +489,25 @@ class Session:
         return schedule.specification, "profiles", first_refusal
 
     def _has_same_tensors(self, shown: Mapping[str, Any]) -> bool:
-        return {row["name"]: tuple(row["shape"]) for row in shown["tensors"]} == {
-            canonical_name(name): shape for name, shape in self.source.shapes().items()
-        }
+        stored = {row["name"]: tuple(row["shape"]) for row in shown["tensors"]}
+        own = {canonical_name(name): shape for name, shape in self.source.shapes().items()}
+        return whole_shapes([stored]) == whole_shapes([own])
 
     def profiles_at_daemon(self) -> dict[str, str] | None:
         shown = self.show()
         return None if shown is None else dict(row["specification"].split("=", 1) for row in shown["profiles"])
 
-    def _align_nodes(self) -> None:
-        """Rolls back the nodes that are ahead of the others, as happens if a job ends in the middle of a step."""
-        while self.topology.has_other_nodes:
-            trainer = self.registered()
-            mine = trainer.last_step if trainer.resumed and trainer.version else None
-            step = common_step(self.topology.gather("the steps of the runs", mine))
-            if step is None:
-                break
-            first_step = self._first_step()
-            self.topology.together(lambda: self._go_back(step, first_step), "register its part of the model")  # noqa: B023
-        self.topology.registered(self.registered(), self.client.timeout)
-
-    def _go_back(self, step: int, first_step: Any) -> None:
-        # The MARK attribute identifies the shards on different nodes as one EMA. Nodes that do not roll back keep their
-        # stored MARK until the next step, so this node must roll back with its stored MARK too, not with this job's.
-        with self.client.view(self.name, tensors=[], part=True) as newest:
-            attributes = {**self.attributes, **self.source.attributes(), MARK: newest.attributes.get(MARK)}
-        self.registered().set_attributes(attributes)
-        profiles = self.profiles_at_daemon() if self.record.mismatch == "profiles" else None
-        self._register(self.source.named(), step, "must", "back", profiles, first_step, attributes)
-        self.send_attributes()
+    def _keep_mark(self) -> None:
+        """Gives the run back the attribute `emad.nodes` of its newest version, which registering has replaced."""
+        if self.registered().resumed and (mark := self.stored_mark()[0]):
+            self.set_mark(mark)
 
     def _first_step(self) -> Any:
         return self.topology.first_step(made_in_first_step(self.living_optimizers(), self.source.parameters()))
 
     def _register(
         self, start: Tensors, step: int, resume: str, rewind: str, profiles: Mapping[str, str] | None, first_step: Any,
-        attributes: Mapping[str, Any] | None = None, lineage: str | None = None,
+        lineage: str | None = None,
     ) -> None:  # fmt: skip
         options, before = self.options, self.trainer
         is_on_device = device_of(boxes_in(self.source.named(step))) is not None
@@ -516,7 +523,7 @@ class Session:
                 start,
                 None if is_on_device else first_step,
                 profiles=profiles or self.profiles(),
-                attributes=attributes or self._all_attributes(),
+                attributes=self._all_attributes(),
                 start_step=step,
                 resume=resume,
                 rewind=rewind,
@@ -540,7 +547,10 @@ class Session:
                 before.close_for_successor()
 
     def _all_attributes(self) -> dict[str, Any] | None:
-        return {**(self.attributes or self._former_attributes), **self.source.attributes()} or None
+        return {**(self.attributes or self._former_attributes), **self._own_attributes()} or None
+
+    def _own_attributes(self) -> dict[str, Any]:
+        return {**self.source.attributes(), **({MARK: self.mark} if self.mark else {})}
 
     def _stop_keeping_open(self) -> None:
         if self._end_keeping_open is not None:

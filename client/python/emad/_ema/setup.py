@@ -14,7 +14,7 @@ import torch
 from .._client import Client
 from .._connection import link_of
 from .._errors import Error, NoModelError
-from .._group.copies import Copies, is_replicated, name_on_this_node, replicas_of
+from .._group.copies import Copies, is_replicated, replicas_of
 from .._group.shards import Daemon, Plan
 from .._group.split import Split, claim, has_one_name, refusal, split_of
 from .._models.modules import canonical_name, data_parallel_group, default_name
@@ -89,7 +89,7 @@ def open_session(source: WeightSource, options: Options, setup: Setup) -> Sessio
                 source.choose(lambda: daemon()[1])
             places = source.all_places(source.module)
             plan = Plan(places, options.group, default_name(source.kind), daemon, split, placement)
-            topology = Sharded(plan, options.former_urls)
+            topology = Sharded(plan)
             source = ShardedSource(
                 source,
                 plan,
@@ -211,5 +211,5 @@ def resumer_of(session: Session, pusher: Pusher, reader: Reader, setup: Setup) -
     if note is not None:
         return Follower(session, pusher, reader, replicas, note)
     if replicas.elsewhere is not None:
-        session.commit(name=name_on_this_node(session.client, replicas.elsewhere[0].model))
+        session.commit(name=replicas.name_on_this_node(session.client, replicas.elsewhere[0].model))
     return Leader(session, pusher, reader, replicas, **facts)

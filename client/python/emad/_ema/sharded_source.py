@@ -39,7 +39,7 @@ from .._models.swap import Swap
 from .._models.tied import with_ties
 from .._ranks.held import by_key, held_of, reshard
 from .._ranks.hooks import saved_by_model, twin_to_load
-from .._ranks.node_boxes import MARK, NodeBox, parts_of
+from .._ranks.node_boxes import NodeBox, parts_of
 from .._ranks.placement import Placement, is_placeable, placement_of
 from .._ranks.shard_values import Overwritten, averages, fill_sharded, rows_of
 from .._ranks.sharded_copy import ShardedCopy, hooks_of
@@ -90,11 +90,17 @@ class ShardedSource(WeightSource):
 
     def as_view(self) -> dict[str, Any]:
         with torch.no_grad():
-            return _OwnBoxes(
+            view = _OwnBoxes(
                 (NodeBox(key, shape, box.offset, box.extent).name, box.in_own(held.own().detach()))
                 for name, held in self.found.held.items()
                 for key, shape, box in held.parts(name)
             )
+            # A rank may have no element of a small tensor, such as a class token. Its state dict still needs the key.
+            for name, held in self.found.held.items():
+                if held.kind is not None and not held.parts(name):
+                    own = held.own().detach()
+                    view[NodeBox(name, held.shape, (0,) * own.dim(), tuple(own.shape)).name] = own
+            return view
 
     def seed_of(self, values: Tensors) -> dict[str, Any]:
         found = self.found.values_of(dict(values))
@@ -189,8 +195,7 @@ class ShardedSource(WeightSource):
     def attributes(self) -> dict[str, Any]:
         found = {**self._plan.attributes, SAVED_AS: saved_as(self.module, self._plan.whole_shapes())}
         found[LACKS] = self._lacking()
-        left_out = () if self._plan.is_marked else (MARK,)
-        return {key: value for key, value in found.items() if value and key not in left_out}
+        return {key: value for key, value in found.items() if value}
 
     def selection(self) -> Selection:
         return self._whole.selection_among(self._plan.whole_shapes(), self._plan.placement)

@@ -64,16 +64,21 @@ class Header:
     schedule by w.
     """
     runs: tuple[str, ...] = ()
-    """The run's id at the daemon of each node."""
+    """The run's id at the daemon of each shard. It is empty under DDP on several nodes, where each has its own."""
     origins: tuple[str, ...] = ()
     """The run's original id on each node. Unlike `runs`, these stay the same when the run is rolled back."""
     lineage: str = ""
-    """The run's history of rollbacks and resumes at this node's daemon. See proto/util/lineage.h.
+    """The run's history of rollbacks and resumes on all of its nodes. See _group/lineage.py.
 
     After a rollback, two different EMAs can have the same `step`. The lineage tells them apart.
     """
     name: str = ""
     """The run's name. Unlike its ids, the name stays the same when the run moves to another state directory."""
+
+    @property
+    def spans_nodes(self) -> bool:
+        """Whether the run is or was on several nodes."""
+        return bool(self.lineage) and len(self.runs) != 1
 
     def to_json(self, **more: str) -> str:
         return json.dumps({**asdict(self), **more})

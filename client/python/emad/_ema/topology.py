@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Sequence
-from typing import TypeVar
+import os
+import secrets
+from collections.abc import Callable, Collection, Sequence
+from typing import Any, TypeVar
 
 import torch
 
 from .._base.interrupts import finish
-from .._client import Client
-from .._group import new_layout, shared_copy, together
+from .._group import shared_copy, together
 from .._group.copies import Copies
 from .._group.replica_check import ReplicaCheck
 from .._group.shards import Plan
 from .._models.optimizers import FirstStep
-from .._ranks.node_boxes import MARK
 from .source import Tensors
 from .trainer import EngineTrainer
 
@@ -101,13 +101,17 @@ class Topology:
     def registered(self, trainer: EngineTrainer, timeout: float) -> None:
         """Called each time the job has registered with the daemon."""
 
-    def take_over(self, client: Client, name: str, resume: str, latest: int | None) -> bool:
-        """Reshards the stored run to fit this job, if necessary. This is a collective.
+    def spans_nodes(self) -> bool:
+        """Whether other daemons have shards or copies of this EMA."""
+        return self.has_other_nodes
 
-        Returns True if a shard of the stored run is lost, so that a new EMA has to start. Raises ManifestError if the
-        run is sharded differently and cannot be resumed.
-        """
-        return False
+    def launch(self) -> int:
+        """Returns a random number that is the same on all ranks, and new at each start of the job."""
+        return secrets.randbits(63)
+
+    def mark(self, lineage: str) -> dict[str, Any]:
+        """Returns the `emad.nodes` attribute of a run with this lineage."""
+        return {"lineage": lineage}
 
 
 class Replicated(Topology):
@@ -142,16 +146,22 @@ class Replicated(Topology):
     def first_step(self, mine: FirstStep) -> FirstStep:
         return FirstStep(mine.sure * self._local_count, mine.likely * self._local_count)
 
+    def spans_nodes(self) -> bool:
+        # The other nodes may not have arrived yet, and only some launchers say how many ranks a node has.
+        return ("LOCAL_WORLD_SIZE" in os.environ and self.has_other_hosts) or self.replicas.has_other_daemons()
+
+    def launch(self) -> int:
+        return self.replicas.launch()
+
 
 class Sharded(Topology):
     """Each rank pushes its own shard to the daemon of its node."""
 
     plan: Plan
 
-    def __init__(self, plan: Plan, former_urls: Iterable[str]) -> None:
+    def __init__(self, plan: Plan) -> None:
         self.plan, self.check, self.further, self.is_first = plan, plan.check, plan.further, plan.is_first
         self.rank, self.world, self.has_other_nodes = self.plan.rank, self.plan.world, self.plan.node_count > 1
-        self._former_urls = list(former_urls)
 
     def share(self, values: Tensors) -> tuple[Tensors, Sequence[str]]:
         return shared_copy.of_all(values, self.gather), ()
@@ -160,20 +170,14 @@ class Sharded(Topology):
         return self.plan.all_gather(label, mine)
 
     def together(self, work: Callable[[], T], what: str) -> T:
-        try:
-            result = work()
-        except Exception as error:
-            self.plan.raise_if_any_failed(error, what)
-            raise
-        self.plan.raise_if_any_failed(None, what)
-        return result
+        return self.plan.together(work, what)
 
     def first_step(self, mine: FirstStep) -> FirstStep:
         """Returns the memory that the first training step allocates, averaged over this node's ranks.
 
         The daemon multiplies one rank's value by the number of ranks, but pipeline stages allocate different amounts.
         """
-        node = self.plan.attributes[MARK]["node"]
+        node = self.plan.layout["node"]
         here = [other for its_node, other in self.gather("the first step", (node, mine)) if its_node == node]
         return FirstStep(*(sum(parts) // len(here) for parts in zip(*here)))
 
@@ -182,5 +186,8 @@ class Sharded(Topology):
         if self.has_other_nodes:
             self.together(lambda: together.begin(self.plan, trainer, timeout), "register its part of the model")
 
-    def take_over(self, client: Client, name: str, resume: str, latest: int | None) -> bool:
-        return new_layout.take_over(self.plan, client, name, resume, latest, self._former_urls) == "anew" != resume
+    def launch(self) -> int:
+        return self.plan.ballot
+
+    def mark(self, lineage: str) -> dict[str, Any]:
+        return self.plan.mark(lineage)

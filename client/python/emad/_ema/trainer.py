@@ -25,8 +25,6 @@ from .._tensors import Source
 from .._trainer import Trainer
 from .resume.decision import Match
 
-_NO_STEP = 2**64 - 1
-
 _MATCHES = {
     _abi.EMAD_RECOGNIZED_NOTHING: Match.UNTRACKED,
     _abi.EMAD_RECOGNIZED_NO: Match.NONE,
@@ -47,18 +45,6 @@ class Recognition(NamedTuple):
     """The id of the archived run that matched. Older daemons archive only one run, and report no id."""
 
 
-def shared_step(one: str, other: str, step: int) -> int | None:
-    """Returns the last step, at most `step`, that two lineages have in common, or None if there is none.
-
-    A lineage is a string that records where a run's history has forked, as it does at a rollback. See "Branches" in
-    PROTOCOL.md.
-    """
-    found = int(
-        _library.load().emad_lineage_shared(_library.text(one, "lineage"), _library.text(other, "lineage"), step)
-    )
-    return None if found == _NO_STEP else found
-
-
 class EngineTrainer(Trainer):
     """Sends a model's weights to the daemon for an Engine, which creates a new one each time it registers the model."""
 
@@ -67,7 +53,7 @@ class EngineTrainer(Trainer):
     ) -> None:
         """Pass `lineage` if a saved EMA will be loaded next, and otherwise None.
 
-        It is the history that was saved with that EMA (see shared_step()), or "" if none was saved.
+        It is the history that was saved with that EMA (see _group/lineage.py), or "" if none was saved.
         """
         self._lineage = lineage
         super().__init__(client, model, tensors, **options)

@@ -19,6 +19,8 @@ import gc
 import json
 import math
 import os
+import re
+import secrets
 import socket
 import time
 import zlib
@@ -181,14 +183,9 @@ def replicas_of(name: str | None, shapes: Mapping[str, Sequence[int]]) -> Any:
     return None
 
 
-def name_on_this_node(client: Client, name: str) -> str:
-    """Returns the name under which this node's daemon keeps its copy of a DDP job's EMA.
-
-    If the nodes' daemons store their runs in the same directory, the copies need different names. Rank 0's copy then
-    keeps `name`, and the others get a suffix such as "+rank8".
-    """
-    is_taken = any(row["model"] == name and (row.get("node") or "job" in row) for row in client.list()["models"])
-    return f"{name}+rank{torch.distributed.get_rank()}" if is_taken else name
+def name_of_run(name: str) -> str:
+    """Returns rank 0's name of a run, given the name of a node's copy (see Copies.name_on_this_node())."""
+    return re.sub(r"\+rank\d+$", "", name)
 
 
 class Copies:
@@ -217,6 +214,44 @@ class Copies:
         self._last: tuple[Note, Writer] | None = None
         self._writer: Writer | None = None  # identifies this process in the notes that it writes
         self._token: object = None  # the shared memory that Writer.token refers to
+        if self.is_first:
+            self._set("launch", secrets.randbits(63))
+
+    def launch(self) -> int:
+        """Returns a random number that rank 0 has drawn for this start of the job."""
+        return self._add("launch", 0)
+
+    def has_other_daemons(self) -> bool:
+        """Returns whether a rank that has created the EMA so far uses another daemon than rank 0."""
+        return self.elsewhere is not None or self._add("daemons", 0) > 0
+
+    def announce_stored_run(self, last_update_us: int) -> None:
+        """Lets the other nodes recognize the run that rank 0 has found. Call it before the first note."""
+        self._set("stored", last_update_us)
+
+    def name_on_this_node(self, client: Client, name: str) -> str:
+        """Returns the name under which this node's daemon keeps its copy of the EMA.
+
+        If the nodes' daemons store their runs in the same directory, the copies need different names. Rank 0's copy
+        then keeps `name`, and the others get a suffix such as "+rank8".
+        """
+        self._add("daemons", 1)
+        row: Mapping[str, Any] = next((row for row in client.list()["models"] if row["model"] == name), {})
+        is_claimed = row.get("node") or "job" in row
+        # Rank 0 releases the name while it only reads a stored run, so the run may be its own without being claimed.
+        is_shared = is_claimed or row.get("last_update_us") == self._add("stored", 0) > 0
+        return f"{name}+rank{torch.distributed.get_rank()}" if is_shared else name
+
+    def _set(self, topic: str, number: int) -> None:
+        if self._store is not None:
+            self._store.set(f"{self._key}/{topic}", str(number))
+
+    def _add(self, topic: str, amount: int) -> int:
+        """Adds to a number in the store, and returns it without waiting. It is 0 if nobody has set it."""
+        with contextlib.suppress(RuntimeError):  # The store shuts down when rank 0 exits.
+            if self._store is not None:
+                return int(self._store.add(f"{self._key}/{topic}", amount))
+        return 0
 
     def share(self, weights: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor] | None:
         """Returns a copy of the weights in shared memory. The first rank creates it, and the others map it.

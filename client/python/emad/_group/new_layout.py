@@ -1,8 +1,8 @@
 """Reshards an EMA when a run resumes on other nodes, or with its model sharded differently across them.
 
-Each daemon still stores the slices of the old sharding. Before the job's trainers register, the first rank of each node
-reads those slices, and the ranks exchange them. Each first rank then sends its daemon the slices of the new sharding,
-together with the EMA's step, counts and metadata.
+This is needed only if the script loads no state. Each daemon still stores the slices of the old sharding. Before the
+job's trainers register, the first rank of each node reads those slices, and the ranks exchange them. Each first rank
+then sends its daemon the slices of the new sharding, together with the EMA's step, counts and metadata.
 
 This is a two-phase commit. A daemon publishes a step only once all its ranks have pushed it, so the first rank
 registers as two ranks. One pushes the values. The other commits them with an empty push, after all daemons have
@@ -14,36 +14,25 @@ the next launch rolls those back, and so still finds one complete EMA.
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import math
-import shlex
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
-from urllib.parse import urlsplit
 
 import torch
 
 from .. import _library
 from .._base import abi as _abi
 from .._client import Client
-from .._connection import link_of
 from .._errors import (
-    AwayError,
     Error,
-    ManifestError,
-    NoModelError,
-    NoVersionError,
     RefusedError,
-    error_from,
 )
 from .._push.arguments import Enclosure, enclosure_of
 from .._ranks.meeting import warn_if_slow
 from .._ranks.node_boxes import (
     MARK,
-    STEPS,
     UNFINISHED,
-    LostError,
     NodeBox,
     Shape,
     batches,
@@ -53,247 +42,58 @@ from .._ranks.node_boxes import (
 )
 from .._ranks.standing import Standing, warn_differences
 from .._trainer import PushResult, Trainer
-from .._view import stored_in
-from .._warn import warn
-from .whole import (
-    RESUME_FROM_STATE,
-    Average,
-    Node,
-    Profile,
-    missing_at,
-    newest_whole,
-    sources_of,
-)
+from .stored_shards import Clients, StoredShards, find, resharded_step
+from .whole import Average
 
 if TYPE_CHECKING:
     from .._view import View
     from .shards import Plan
 
 
-def take_over(
-    plan: Plan, client: Client, model: str, resume: str, latest: int | None, former_urls: Sequence[str] = ()
-) -> str:
-    """Reshards the stored EMA if necessary, and returns the resume mode with which the ranks must register.
+def find_repaired(plan: Plan, clients: Clients, model: str, latest: int | None) -> StoredShards | None:
+    """Like stored_shards.find(), but first undoes a resharding that was interrupted. All ranks must call it."""
+    found = find(plan, clients, model, latest)
+    if found is None or found.sources or found.loss:
+        return found
 
-    If a shard of the stored EMA is lost, this warns and returns "anew", so that training goes on with a new EMA. With
-    resume="must", it raises ManifestError instead.
+    def undo() -> None:
+        for number, client in clients.items():
+            if step := resharded_step(client, model, found.nodes[number].average):
+                client.rollback(model, step, before_change=True)
 
-    If the EMA is or was spread over several daemons, this is a collective: all ranks must call it.
-
-    Args:
-        latest: The latest step at which the EMA may resume, or None for any step.
-        former_urls: The URLs of further daemons that may store shards of the EMA.
-    """
-    try:
-        _find_and_reshard(plan, client, model, resume, latest, former_urls)
-    except LostError as error:
-        if resume == "must":
-            way = f"name the daemons that had it in former_urls, or start a new EMA with resume='never'; {RESUME_FROM_STATE}"
-            raise ManifestError(f"{error}: {way}") from None
-        warn(
-            f"{error}. A new EMA starts, and the shards of the previous one are archived. To resume that, restore "
-            f"them at each daemon with `emactl rollback {shlex.quote(model)} --run ID` (`emactl history` lists the "
-            "ids), and start again with the missing one in former_urls"
-        )
-        return "anew"
-    return resume
+    plan.together(undo, "undo an interrupted resharding")
+    return find(plan, clients, model, latest, is_repaired=True)
 
 
-def _find_and_reshard(
-    plan: Plan, client: Client, model: str, resume: str, latest: int | None, former_urls: Sequence[str]
-) -> None:
-    held = {name: shape for name, (shape, _, _) in plan.tensors.items()}
-    own: dict[int, Node] = {}
-    failure: Exception | None = None
-    with contextlib.ExitStack() as stack:
-        clients = {plan.number: client} if plan.rank == 0 or plan.node_count == 1 else {}
-        try:
-            # Each key of `clients` is the rank that reads that daemon. The daemons in `former_urls` belong to no rank
-            # of this job, so they get the keys -1, -2 and so on.
-            if plan.is_first:
-                clients.update(
-                    (-1 - i, stack.enter_context(_former(url, link_of(client).timeout)))
-                    for i, url in enumerate(former_urls)
-                )
-            own = {
-                number: Node(_average_of(one, model), held if number >= 0 else {}) for number, one in clients.items()
-            }
-        except Exception as error:  # noqa: BLE001  # the other ranks are waiting, and must get the error too
-            failure = error
-        if plan.node_count == 1 and not former_urls:
-            average = own[plan.number].average if own else None
-            if average is None or average.mark.get("nodes", 1) == 1:
-                plan.keep_id(None if average is None else average.mark.get("id"))
-                # The EMA is not spread over several daemons, so there is nothing to reshard. If its tensors do not
-                # match the model's, the error is reported later, when the trainers register.
-                return
-        if plan.rank != 0:
-            own, clients = {}, {}
-        _take_over(plan, clients, own, failure, model, resume, latest)
+def reshard(plan: Plan, clients: Clients, model: str, found: StoredShards) -> None:
+    """Gives each node's daemon the shard that it needs, at `found.step`. All ranks must call it."""
+
+    def roll_back() -> None:
+        for number in clients.keys() & found.ahead:
+            clients[number].rollback(model, found.step)
+
+    plan.together(roll_back, "roll its shard of the EMA back")
+    if not found.is_in_place:
+        sources = found.sources.items()
+        warn_differences(model, [Standing(plan.node_of(at), one.step, one.updates, one.steps) for at, one in sources])
+        Move(plan, clients, model, {number: node.held for number, node in found.nodes.items()}, found).carry_out()
 
 
-def _former(url: str, timeout: float | None) -> Client:
-    """Connects to a daemon in `former_urls`, which an earlier job used but this job does not.
-
-    If the earlier job started that daemon automatically, it may have exited since, so the error says how to restart it.
-    """
-    try:
-        return Client(url, timeout)
-    except AwayError as error:
-        host = urlsplit(url).hostname or "its host"
-        text = f"{error}. If it was your own daemon, `emactl start` on {host} restarts it with its EMAs"
-        raise error_from(error.code, error.name, text, error.reason) from None
-
-
-def _take_over(
-    plan: Plan,
-    clients: Mapping[int, Client],
-    own: dict[int, Node],
-    failure: Exception | None,
-    model: str,
-    resume: str,
-    latest: int | None,
-) -> None:
-    """Finds the newest EMA of which all shards exist, and reshards it if its sharding differs from this job's.
-
-    `clients` and `own` have an entry for each daemon that this rank reads, keyed by the first rank of its node.
-    """
-    nodes = _gather_nodes(plan, own, failure)
-    whole = newest_whole(nodes)
-    if not missing_at(nodes, whole):
-        if whole:
-            _check_common_step(plan, clients, model, whole)
-            plan.keep_id(next(iter(whole.values())).mark.get("id"))
-        return
-    if whole is None:
-        try:
-            own = {
-                number: node._replace(average=_before_change(clients[number], model, node.average))
-                for number, node in own.items()
-            }
-        except Exception as error:  # noqa: BLE001
-            failure = error
-        nodes = _gather_nodes(plan, own, failure)
-    while True:
-        sources = sources_of(plan, nodes, model)
-        lacking = missing_at(nodes, sources)
-        if lacking and resume != "adapt":
-            number, name = lacking[0]
-            raise ManifestError(
-                f"the average '{model}' was spread over the nodes in another way: {plan.node_of(number)} lacks {name}, which its ranks hold "
-                "now; resume='adapt' resumes it, resume='never' starts a new one"
-            )
-        steps = {average.step for average in sources.values()}
-        step = min(steps if latest is None else steps | {latest})
-        if steps == {step}:
-            break
-        try:
-            for number, client in clients.items():
-                if number in sources and sources[number].step > step:
-                    client.rollback(model, step)
-                    own[number] = own[number]._replace(average=_average_of(client, model))
-        except NoVersionError as error:
-            failure = LostError(f"the nodes have no step of '{model}' in common: {error}")
-        except Exception as error:  # noqa: BLE001
-            failure = error
-        nodes = _gather_nodes(plan, own, failure)
-    warn_differences(
-        model, [Standing(plan.node_of(rank), one.step, one.updates, one.steps) for rank, one in sources.items()]
-    )
-    plan.keep_id(next(iter(sources.values())).mark.get("id"))
-    _Move(plan, clients, model, nodes, sources).carry_out()
-
-
-def _check_common_step(plan: Plan, clients: Mapping[int, Client], model: str, whole: Mapping[int, Average]) -> None:
-    """Raises LostError if the daemons have no common step to roll back to.
-
-    This is a collective: all ranks must call it.
-    """
-    own = {number: whole[number].step for number in clients if number in whole}
-    steps = {average.step for average in whole.values()}
-    failure: Exception | None = None
-    # Until all daemons report the same step, ask those that are ahead for their newest version at or before the lowest
-    # reported step. These are dry runs, so nothing is rolled back yet.
-    while len(steps) > 1:
-        common = min(steps)
-        try:
-            for number, step in own.items():
-                if step > common:
-                    own[number] = clients[number].rollback(model, common, dry_run=True).step
-        except NoVersionError as error:
-            failure = LostError(f"the nodes have no step of '{model}' in common: {error}")
-        except Exception as error:  # noqa: BLE001  # the other ranks are waiting, and must get the error too
-            failure = error
-        plan.raise_if_any_failed(failure, "look for a step that all nodes have")
-        steps = {step for of_rank in plan.all_gather("the stored steps", list(own.values())) for step in of_rank}
-
-
-def _before_change(client: Client, model: str, average: Average | None) -> Average | None:
-    """Undoes an interrupted resharding at one daemon, and returns the EMA that the daemon has afterwards."""
-    if average is None:
-        return None
-    try:
-        if client.rollback(model, average.step, before_change=True, dry_run=True).step != average.step:
-            return average  # Training has continued since the resharding, so undoing it would lose steps.
-        client.rollback(model, average.step, before_change=True)
-        return _average_of(client, model)
-    except NoVersionError:  # the daemon has no version from before a resharding
-        return average
-
-
-def _gather_nodes(plan: Plan, own: dict[int, Node], failure: Exception | None) -> dict[int, Node]:
-    """Gathers the `own` dicts of all ranks into one. Raises on every rank if any rank passes a `failure`.
-
-    This is a collective: all ranks must call it.
-    """
-    plan.raise_if_any_failed(failure, "read its part of the average")
-    return {number: node for of_rank in plan.all_gather("the former nodes", own) for number, node in of_rank.items()}
-
-
-def _average_of(client: Client, model: str) -> Average | None:
-    try:
-        names = [row["name"] for row in client.show(model)["profiles"] if row["has_version"]]
-        profiles: dict[str, Profile] = {}
-        tensors: dict[str, Shape] = {}
-        for name in names:
-            with client.view(model, name, part=True) as view:
-                facts = view.image_metadata
-                rules = "".join(f";{rule}" for rule in facts.get("emad.rules", "").split(";") if rule)
-                calls = facts.get("emad.calls")
-                profiles[name] = Profile(
-                    facts["emad.schedule"] + rules, view.updates, None if calls is None else float(calls)
-                )
-                tensors.update((key, stored_in(view, key).shape) for key in view)
-                attributes, metadata, step, updates = view.attributes, view.metadata, view.step, view.updates
-                steps = view.tensor(STEPS).tolist() if STEPS in view else []
-    except (NoModelError, NoVersionError):
-        return None
-    if not profiles:
-        return None
-    mark = attributes.pop(MARK, None) or {}
-    return Average(mark, attributes, metadata, step, updates, steps, profiles, tensors)
-
-
-class _Move:
-    """Moves the slices of the EMA from the daemons that store them to the daemons that need them."""
+class Move:
+    """Moves the slices of the EMA from the daemons that store them to the ranks or daemons that need them."""
 
     def __init__(
-        self,
-        plan: Plan,
-        clients: Mapping[int, Client],
-        model: str,
-        nodes: Mapping[int, Node],
-        sources: Mapping[int, Average],
+        self, plan: Plan, clients: Clients, model: str, needs: Mapping[int, Mapping[str, Shape]], found: StoredShards
     ):
-        self._plan, self._model = plan, model
+        """`needs` has the names and shapes of the slices that each rank is to receive."""
+        self._plan, self._model, sources = plan, model, found.sources
         self._client = clients.get(plan.number)
         self._source = next(iter(sources.values()))
-        held = nodes[plan.number].held if plan.number in nodes else {}
-        self._held = {name: box_of(name, shape) for name, shape in held.items()}
+        self._held = {name: box_of(name, shape) for name, shape in needs.get(plan.number, {}).items()}
         self._wanted: dict[str, list[tuple[int, NodeBox]]] = {}
         """Maps each full tensor's name to the slices that are needed, each with the rank that receives it."""
-        for rank, node in nodes.items():
-            for name, shape in node.held.items():
+        for rank, shapes in needs.items():
+            for name, shape in shapes.items():
                 box = box_of(name, shape)
                 self._wanted.setdefault(box.tensor, []).append((rank, box))
         self._is_source = plan.number in sources
@@ -311,7 +111,7 @@ class _Move:
     def carry_out(self) -> None:
         """Reshards every profile of the EMA. This is a collective: all ranks must call it."""
         plan, profiles = self._plan, self._source.profiles
-        values = {profile: dict(self._read(profile)) for profile in profiles}
+        values = {profile: dict(self.read(profile)) for profile in profiles}
         carrier: _Carrier | None = None
         failure: Exception | None = None
         try:
@@ -320,7 +120,7 @@ class _Move:
         except Exception as error:  # noqa: BLE001
             failure = error
         try:
-            plan.raise_if_any_failed(failure, "register for its part of the average")
+            plan.raise_if_any_failed(failure, "register for its shard of the EMA")
             rounds = max(plan.all_gather("the rounds", 0 if carrier is None else carrier.round_count))
             for number in range(rounds):
                 for act in ("push", "follow"):
@@ -329,18 +129,18 @@ class _Move:
                             getattr(carrier, act)(number)
                     except Exception as error:  # noqa: BLE001
                         failure = error
-                    plan.raise_if_any_failed(failure, "take over its part of the average")
+                    plan.raise_if_any_failed(failure, "take over its shard of the EMA")
         finally:
             if carrier is not None:
                 carrier.close()
 
-    def _read(self, profile: str) -> Iterator[tuple[str, torch.Tensor]]:
-        """Yields the tensors of one profile that this node's daemon needs. All ranks must call it."""
+    def read(self, profile: str) -> Iterator[tuple[str, torch.Tensor]]:
+        """Yields the tensors of one profile that this rank is to receive. All ranks must call it."""
         failure: Exception | None = None
         views: dict[int, View] = {}
         try:
             for number, client in self._read_here.items():
-                views[number] = client.view(self._model, profile, part=True)
+                views[number] = client.view(self._model, profile, step=self._source.step, part=True)
         except Exception as error:  # noqa: BLE001
             failure = error
         for batch in batches(self._parts, lambda tensor: 8 * math.prod(self._parts[tensor][0][2].shape)):
@@ -364,7 +164,7 @@ class _Move:
                 view.close()
         except Exception as error:  # noqa: BLE001
             failure = error
-        self._plan.raise_if_any_failed(failure, "read its part of the average")
+        self._plan.raise_if_any_failed(failure, "read its shard of the EMA")
 
 
 def _shared(part: NodeBox, values: torch.Tensor, wanted: NodeBox) -> list[tuple[NodeBox, torch.Tensor]]:
@@ -441,9 +241,7 @@ class _Carrier:
         }
         absent = {name: torch.zeros((), dtype=dtypes[name]).expand(tensor.shape) for name, tensor in held.items()}
         self._absent = absent
-        attributes = {**source.attributes, **plan.attributes}
-        if not plan.is_marked:
-            del attributes[MARK]
+        attributes = {**source.attributes, **plan.attributes, MARK: plan.mark(source.lineage)}
         options: dict[str, Any] = {
             "profiles": {
                 name: one.specification for name, one in source.profiles.items() if ",part=" not in one.specification

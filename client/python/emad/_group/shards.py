@@ -14,7 +14,7 @@ import secrets
 import socket
 from collections.abc import Callable, Collection, Iterator, Mapping
 from operator import sub
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import torch
 
@@ -28,10 +28,8 @@ from .._ranks.boxes import Box, whole_box
 from .._ranks.held import Held, by_key, held_of
 from .._ranks.meeting import Meeting
 from .._ranks.node_boxes import (
-    MARK,
     STEPS,
     STEPS_SHAPE,
-    LostError,
     NodeBox,
     Parts,
     gap_in,
@@ -41,8 +39,11 @@ from .._ranks.node_boxes import (
 from .._ranks.placement import Placement
 from .._ranks.shard_values import has_boxes, value_of, whole_of
 from .._tensors import Piece
+from .lineage import first_branch
 from .replica_check import ReplicaCheck
 from .split import Split, refusal
+
+T = TypeVar("T")
 
 _SAMPLE_COUNT = 8
 
@@ -132,9 +133,8 @@ class Plan:
         self.check = ReplicaCheck(f"emad/{every[0].mark}" if self.replicated else None)
         nodes = list(dict.fromkeys(info.daemon for info in every))
         self.node_count = len(nodes)
-        self.attributes: dict[str, dict[str, Any]] = {MARK: _mark_of(every, nodes, instance)}
-        self.is_marked = len(nodes) > 1
-        """Whether to set the `emad.nodes` attribute. A single-node job sets it only if it resumes a multi-node run."""
+        self.attributes: dict[str, dict[str, Any]] = {}
+        self.layout = _layout_of(every, nodes, instance)
         hosts = [next(info.host for info in every if info.daemon == node) for node in nodes]
         self._node_by_rank = [nodes.index(info.daemon) for info in every]
         self._nodes = [f"node {node} ({host})" for node, host in enumerate(hosts)]
@@ -243,27 +243,33 @@ class Plan:
         with self._meeting.collective():
             return transfer.exchange(sent, self._group)
 
-    def keep_id(self, average: str | None) -> None:
-        """Replaces this launch's new id in the `emad.nodes` attribute by `average`, the id of the resumed EMA, if any.
-
-        Readers take shards with the same id for one EMA, so the id must stay the same across launches.
-        """
-        if average is not None:
-            self.attributes[MARK]["id"] = average
-            self.is_marked = True
+    def mark(self, lineage: str) -> dict[str, Any]:
+        """Returns this node's `emad.nodes` attribute. Readers take shards with the same "id" for one EMA."""
+        lineage = lineage or self.layout["launch"]
+        return {"id": first_branch(lineage), **self.layout, "lineage": lineage}
 
     @property
     def is_first(self) -> bool:
         """Whether this is rank 0 of the whole group, and not only of its node."""
         return self.number == 0
 
+    def together(self, work: Callable[[], T], what: str) -> T:
+        """Runs `work` on each rank. If it raises on one rank, it raises on all. All ranks must call it."""
+        try:
+            result = work()
+        except Exception as error:
+            self.raise_if_any_failed(error, what)
+            raise
+        self.raise_if_any_failed(None, what)
+        return result
+
     def raise_if_any_failed(self, error: Exception | None, what: str) -> None:
         """Raises on all ranks if any rank passes an error. This is a collective: all ranks must call it."""
-        every = self.all_gather(what, error and (str(error), isinstance(error, LostError)))
+        every = self.all_gather(what, error and str(error))
         if error is not None:
             raise error
-        for rank, (text, is_lost) in ((rank, failed) for rank, failed in enumerate(every) if failed is not None):
-            raise LostError(text) if is_lost else Error(f"rank {rank} could not {what} at {self.node_of(rank)}: {text}")
+        for rank, text in ((rank, text) for rank, text in enumerate(every) if text is not None):
+            raise Error(f"rank {rank} could not {what} at {self.node_of(rank)}: {text}")
 
     def named_by_any(self, names: list[str]) -> list[str]:
         """Returns the sorted union of all ranks' names. This is a collective: all ranks must call it."""
@@ -365,7 +371,7 @@ class ShardPlaces:
         try:
             return [boxes[key] for key in self._plan.own.get(name, [])]
         except KeyError:
-            raise ManifestError(f"tensor '{name}' is spread in another way than when it was registered") from None
+            raise ManifestError(f"tensor '{name}' is sharded differently than when the EMA was created") from None
 
     def seem_current(self) -> bool:
         return self._whole.seem_current()
@@ -501,23 +507,16 @@ def _describe_tensors(
     return found
 
 
-def _mark_of(every: list[_Told], daemons: list[int], own: int) -> dict[str, Any]:
-    """Returns the `emad.nodes` attribute for the daemon `own`.
-
-    It says which EMA and which shard of it this node stores, so that readers can assemble the EMA from all nodes.
-    """
+def _layout_of(every: list[_Told], daemons: list[int], own: int) -> dict[str, Any]:
+    """Returns the members of the `emad.nodes` attribute that say which shard the daemon `own` has in this launch."""
     held: dict[int, set[tuple[str, Any]]] = {daemon: set() for daemon in daemons}
     for info in every:
         held[info.daemon].update((name, box) for name, (*_, boxes) in info.tensors.items() for box in boxes)
     shards = list(dict.fromkeys(map(frozenset, held.values())))  # nodes with the same slices count as one shard
-    launch = every[0].mark
-    # "id" identifies the EMA and "launch" this start of the job. They are equal for a new EMA. When the job resumes a
-    # stored EMA, Plan.keep_id() replaces "id" by the stored one.
     return {
-        "id": launch,
         "node": daemons.index(own),
         "nodes": len(daemons),
-        "launch": launch,
+        "launch": every[0].mark,
         "shard": shards.index(frozenset(held[own])),
         "shards": len(shards),
     }

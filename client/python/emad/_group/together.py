@@ -1,4 +1,4 @@
-"""Lets the nodes of a job agree on the step at which they read or resume a sharded EMA.
+"""Lets the nodes of a job agree on the step at which they read a sharded EMA.
 
 Each daemon averages its own shard and knows nothing of the others, so the ranks exchange their daemons' steps.
 """
@@ -6,10 +6,9 @@ Each daemon averages its own shard and knows nothing of the others, so the ranks
 from __future__ import annotations
 
 import errno
-from collections.abc import Collection
 from typing import TYPE_CHECKING, Protocol
 
-from .._errors import Error, ManifestError, NoVersionError, SystemCallError, TimeoutError
+from .._errors import Error, NoVersionError, SystemCallError, TimeoutError
 from .._ranks.meeting import warn_if_slow
 from .._ranks.node_boxes import STEPS
 from .._ranks.standing import Standing, warn_differences
@@ -50,21 +49,6 @@ def begin(plan: Plan, trainer: Registration, timeout: float) -> None:
     # be recognized as those of the resumed step.
     plan.begin_step(trainer.last_step)
     trainer.join_ballot(plan.ballot)
-
-
-def common_step(steps: Collection[int | None]) -> int | None:
-    """Returns the step to which all nodes must roll back, or None if they already agree.
-
-    `steps` has the step of each rank's run, or None for a run that has just started.
-    """
-    if len(set(steps)) == 1:
-        return None
-    if None in steps:
-        raise ManifestError(
-            "the nodes' averages do not belong together: only some nodes have one; resume='never' starts a new "
-            "one on all"
-        )
-    return min(step for step in steps if step is not None)
 
 
 def _standing_of(node: str, client: Client, model: str, profile: str, refusal: str) -> Standing:

@@ -5,16 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from .._ranks.node_boxes import UNFINISHED, LostError, NodeBox, Shape, box_of, gap_in
+from .._ranks.node_boxes import STEPS, UNFINISHED, LostError, NodeBox, Shape, box_of, gap_in
+from .lineage import first_branch, shared_step
 
 if TYPE_CHECKING:
     from .shards import Plan
-
-RESUME_FROM_STATE = """a saved state_dict() is resumed with these lines on all ranks:
-    ema = ModelEMA(..., resume="never")
-    state = ema.state_dict()
-    torch.distributed.checkpoint.load(state, checkpoint_id=...)
-    ema.load_state_dict(state)"""
 
 
 class Profile(NamedTuple):
@@ -24,7 +19,7 @@ class Profile(NamedTuple):
 
 
 class Average(NamedTuple):
-    """Describes the newest version of the EMA at one node's daemon."""
+    """Describes a version of the EMA at one node's daemon."""
 
     mark: dict[str, Any]
     attributes: dict[str, Any]
@@ -35,6 +30,9 @@ class Average(NamedTuple):
     """The EMA of the STEPS tensor, a fingerprint of which steps were averaged. Empty for a single-node run."""
     profiles: dict[str, Profile]
     tensors: dict[str, Shape]
+    lineage: str = ""
+    """The job's lineage of this version (see lineage.py)."""
+    published: float = 0.0
 
 
 class Node(NamedTuple):
@@ -68,6 +66,12 @@ def missing_at(nodes: Mapping[int, Node], whole: Mapping[int, Average] | None) -
     return found
 
 
+def whole_shapes(shards: Iterable[Mapping[str, Shape]]) -> dict[str, Shape]:
+    """Returns the names and shapes of the model's full tensors, given those of their slices."""
+    boxes = (box_of(name, shape) for shapes in shards for name, shape in shapes.items() if name != STEPS)
+    return {box.tensor: box.shape for box in boxes}
+
+
 def _tensors_of(averages: Iterable[Average]) -> set[str]:
     """Returns the names of the full tensors that these EMA shards have slices of."""
     return {box_of(name, shape).tensor for average in averages for name, shape in average.tensors.items()}
@@ -83,8 +87,18 @@ def _groups(nodes: Mapping[int, Node]) -> list[dict[int, Average]]:
     groups: dict[Any, dict[int, Average]] = {}
     for number, node in nodes.items():
         if node.average is not None and UNFINISHED not in node.average.metadata:
-            groups.setdefault(node.average.mark.get("id", number), {})[number] = node.average
-    return list(groups.values())
+            run = node.average.mark.get("id") or first_branch(node.average.lineage) or number
+            groups.setdefault(run, {})[number] = node.average
+    return list(map(_without_abandoned_steps, groups.values()))
+
+
+def _without_abandoned_steps(group: Mapping[int, Average]) -> dict[int, Average]:
+    """Lowers the step of each daemon that took no part in the last launch to the last one that the run still has."""
+    last = max(group.values(), key=lambda average: average.published).lineage
+    shared = {number: shared_step(average.lineage, last, average.step) for number, average in group.items()}
+    return {
+        number: group[number] if step is None else group[number]._replace(step=step) for number, step in shared.items()
+    }
 
 
 def newest_whole(nodes: Mapping[int, Node]) -> dict[int, Average] | None:
@@ -118,10 +132,7 @@ def sources_of(plan: Plan, nodes: Mapping[int, Node], model: str) -> dict[int, A
         latest = max((average.step for average in group.values()), default=0)
         group = {number: average for number, average in group.items() if average.step == latest}
     if not group:
-        raise LostError(
-            f"an earlier start ended while it gave these daemons the average '{model}', and those that had it are "
-            "not among them"
-        )
+        raise LostError(f"an earlier job was interrupted while it resharded '{model}' from daemons that are gone")
     marks = [average.mark for average in group.values()]
     count = max(mark.get("nodes", 1) for mark in marks)
     missing = sorted(set(range(count)) - {mark.get("node", 0) for mark in marks})
@@ -134,8 +145,8 @@ def sources_of(plan: Plan, nodes: Mapping[int, Node], model: str) -> dict[int, A
     which = f"node {missing[0]} of the {count} that averaged it" if missing else "one of the nodes that averaged it"
     lost = [plan.node_of(number) for number, node in nodes.items() if node.average is None and number >= 0]
     raise LostError(
-        f"the EMA '{model}' cannot be resumed, because no daemon of this job has its shard {gap}. That shard was on {which}. Either that "
-        f"node is not in this job, or its state directory has lost the EMA{f' ({lost[0]} has none)' if lost else ''}"
+        f"no daemon of this job has its shard {gap}. That shard was on {which}. Either that node is not in this job, "
+        f"or its state directory has lost the EMA{f' ({lost[0]} has none)' if lost else ''}"
     )
 
 

@@ -2,7 +2,7 @@
 
     resumer     drives the process; replicas.py extends it for DDP, and handover.py for two EMAs with one name
     script      observes what the script loads, and the weights with which training begins
-    runs        queries the runs that the daemon stores under the name
+    runs        queries the runs that the daemon stores under the name; nodes.py combines those of several daemons
     decision    chooses an action, with pure functions
     actions     applies the action, which messages.py reports to the user
 

@@ -3,20 +3,25 @@
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import logging
 from collections.abc import Mapping, Sequence
+from typing import Any
 
+from ..._calls.posthoc import is_shard
 from ..._errors import ArgumentError, Error, ManifestError, NoVersionError
+from ..._group import lineage, new_layout, stored_shards
+from ..._group.stored_shards import StoredShards
 from ..._warn import ResumeWarning, warn
 from ..pusher import Pusher
 from ..reader import Reader
 from ..record import Phase
 from ..session import Seed, Session
 from ..source import Tensors
-from ..state import Count, Incoming
+from ..state import Count, Header, Incoming
 from . import runs
 from .decision import Action, Decision, Facts, Reason
-from .messages import rollback_command
+from .messages import OTHER_TENSORS, of_loss, rollback_command
 
 _log = logging.getLogger("emad")
 
@@ -28,28 +33,32 @@ class Actions:
         self._session, self._pusher, self._reader = session, pusher, reader
         self.is_created = False
         """True if this job created the daemon's current run instead of finding it, and has not updated it yet."""
-        self.is_shard_lost = False
+        self.shards: StoredShards | None = None
+        """What the nodes have stored, if that cannot be resumed as it is: it is in another layout, or at several steps."""
+        self._forks = 0  # How often the job has gone back, or has started a new run, after its first update.
+
+    @property
+    def latest(self) -> int | None:
+        """The last step at which the script allows the EMA to resume, or None for any step."""
+        return self._session.options.updates if self._session.options.rewind == "back" else None
 
     def join(self, resume: str) -> None:
         """Attaches to the stored run without changing it, or creates one. Sets `record.mismatch` if it does not fit."""
-        session, options, topology = self._session, self._session.options, self._session.topology
-        replaces = options.resume in ("never", "anew")
+        session = self._session
         try:
-            if not session.is_unnamed and not replaces:
-                latest = options.updates if options.rewind == "back" else None
-                self.is_shard_lost = topology.take_over(session.client, session.name, resume, latest)
-            ignores_stored_run = session.is_unnamed or (replaces and topology.has_other_nodes)
-            if ignores_stored_run:
+            if session.is_unnamed:
                 session.commit(mismatch="tensors")
-            elif not self.is_shard_lost:
-                session.join(resume, options.updates)
+            else:
+                self._join(resume, session.options.updates)
         except ManifestError as refusal:
             session.commit(mismatch="layout", refusal=refusal)
         except Error:
-            if not replaces:
+            if session.options.resume not in ("never", "anew"):
                 raise
             # Ignore the error, so that resume="never" can replace a run that cannot be joined, such as a damaged one.
             session.commit(mismatch="tensors")
+        if resume == "must" and self.shards and self.shards.loss:
+            raise ManifestError(of_loss(session.name, self.shards.loss))
 
     def begin(self, decision: Decision, has_archive: bool) -> None:
         """Carries out the decision that was made when the EMA was constructed."""
@@ -58,8 +67,9 @@ class Actions:
             assert session.record.refusal is not None
             raise session.record.refusal
         if decision.action is Action.START_NEW:
+            session.mark = session.topology.mark("") if session.topology.has_other_nodes else {}
             session.start_new(session.source.named(), decision.updates, {})
-            self.is_created = True
+            self.is_created, self.shards = True, None
         is_resumed = decision.updates > 0 and not self.is_created
         session.commit(count=Count(decision.updates, uncounted=self.uncounted() if is_resumed else 0))
         # If the name has archived runs, stay PENDING, because the script may load a checkpoint from one of them.
@@ -81,7 +91,7 @@ class Actions:
     def rejoin_if_lost(self) -> None:
         """Registers again if an earlier attempt failed or was interrupted, and left the job without a registration."""
         session = self._session
-        fits = session.record.mismatch in ("none", "profiles") and not self.is_shard_lost
+        fits = session.record.mismatch in ("none", "profiles")
         is_lost = session.trainer is None and fits and session.has_name
         if is_lost:
             self._rejoin()
@@ -91,18 +101,16 @@ class Actions:
 
         This changes the stored run, so the caller must then decide again how to resume.
         """
-        session = self._session
         if decision.action is Action.BRING_BACK:
             return self._bring_back(facts.archived[decision.run].id)
         if decision.action is Action.ADAPT:
-            self.is_shard_lost = session.topology.take_over(session.client, session.name, "adapt", None)
-            if not self.is_shard_lost:
-                session.adapt()
+            self._reshard()
         elif facts.loaded is not None:
             self._roll_back(decision.step, "aside")
         else:
             # A rollback is due, but the stored run must first switch to the script's profiles. The switch discards some
             # stored versions, so do not roll back yet: the caller has to choose among the versions that remain.
+            self._align()
             self._take_schedules(is_new=False)
         return True
 
@@ -118,9 +126,12 @@ class Actions:
             inexact = self._restore(facts, decision, state)
             count = count if state.header is None else state.header.count
         elif action is Action.START_NEW:
+            session.mark = self._new_mark(facts, decision, None, decision.updates)
             session.start_new(start, decision.updates, {})
         else:
             count = self._continue(facts, decision)
+            if not (is_new and session.mark):
+                session.set_mark(self._new_mark(facts, decision, None, session.registered().last_step))
         if is_new and state is None:
             self._count_from(facts, is_registered_with_it=action is Action.START_NEW or facts.assigned is None)
         keeps_stored_counters = not is_new and (state is None or action is Action.CONTINUE)
@@ -128,7 +139,7 @@ class Actions:
             count = count._replace(uncounted=self.uncounted())
         has_ids = session.record.phase is Phase.FRESH and action is not Action.START_NEW
         ids = session.record.ids if has_ids else self._ids(is_new)
-        self.is_created = self.is_shard_lost = False
+        self.is_created, self.shards = False, None
         session.commit_values(count=count, phase=Phase.OPEN, ids=ids)
         return inexact
 
@@ -165,6 +176,78 @@ class Actions:
                     return str(row["id"])
         return None
 
+    def _join(self, resume: str, updates: int) -> None:
+        """Registers with the daemon, unless that would change a run that is sharded over other nodes."""
+        session, plan, found = self._session, self._session.topology.plan, None
+        self.shards = None
+        if plan is not None:
+            with stored_shards.connected(plan, session.client, list(session.options.former_urls)) as clients:
+                found = stored_shards.find(plan, clients, session.name, self.latest)
+        if found is None or found.is_in_place:
+            session.join(resume, updates)
+        elif found.has_other_tensors and session.options.resume != "adapt":
+            session.commit(mismatch="tensors", refusal=ManifestError(f"'{session.name}': {OTHER_TENSORS}"))
+        else:
+            session.commit(mismatch="layout")
+        is_unregistered = session.record.mismatch in ("layout", "tensors")
+        if plan is None and is_unregistered and is_shard(session.show() or {}):
+            session.commit(mismatch="layout")
+            found = StoredShards({}, {}, loss="it is sharded over several nodes, and this daemon has only one shard")
+        self.shards = found if found and (found.ahead or is_unregistered) else None
+
+    def _reshard(self) -> None:
+        session, plan = self._session, self._session.topology.plan
+        if plan is not None and self.shards is not None:
+            with stored_shards.connected(plan, session.client, list(session.options.former_urls)) as clients:
+                self.shards = found = new_layout.find_repaired(plan, clients, session.name, self.latest)
+                if found and found.loss:
+                    return
+                if found:
+                    new_layout.reshard(plan, clients, session.name, found)
+                    session.mark = plan.mark(next(iter(found.sources.values())).lineage)
+        session.adapt()
+        self.shards = None
+
+    def _new_mark(self, facts: Facts, decision: Decision, header: Header | None, step: int) -> Mapping[str, Any]:
+        """Returns the attribute `emad.nodes` with which the job continues after `step`, or {} if it needs none."""
+        session, topology = self._session, self._session.topology
+        is_same_run = decision.action is not Action.START_NEW
+        was_spread = (is_same_run and (session.mark or facts.is_moved)) or (header and header.spans_nodes)
+        if not (was_spread or topology.spans_nodes()):
+            return {}
+        past = facts.current.branches if is_same_run and not facts.current.is_created else ""
+        # A state of release 0.2.0 has the lineage of one rank's daemon, which a sharded run does not know.
+        saved = topology.gather("the lineage", header.lineage)[0] if header and step else ""
+        is_known = lineage.shared_step(past, saved, step) is not None
+        if saved and (is_known or not past or topology.plan is None):
+            past = saved
+        # DDP's nodes do not wait for each other, so each derives the same branch by itself.
+        self._forks += session.record.pushed_step > 0
+        branch = hashlib.blake2b(f"{topology.launch()} {step} {self._forks}".encode(), digest_size=8).hexdigest()
+        return topology.mark(lineage.forked(past, step, branch))
+
+    def _lineage_at_daemon(self, header: Header | None, step: int) -> tuple[bool, str | None]:
+        """Returns whether this node's daemon has the job's run, and the lineage with which to restore `step` there.
+
+        A node that has missed a launch may have steps that the job has abandoned since. Its daemon does not know the
+        job's branches, so it is told in its own lineage where the two have parted. This is not a collective.
+        """
+        session = self._session
+        shown, of_job = session.show() or {}, session.mark["lineage"]
+        if shown.get("step") is None:
+            return False, ""
+        last, at_daemon, mark = min(step, shown["step"]), shown.get("lineage", ""), session.stored_mark()[0]
+        shared = lineage.shared_step(lineage.of_job(mark, at_daemon, shown["step"]), of_job, last)
+        if shared is None and session.topology.has_other_nodes:
+            return False, ""
+        if shared is not None and shared < last:
+            return True, lineage.forked(at_daemon, shared, of_job.rpartition(",")[2])
+        if header is None:
+            return True, None
+        # A job's lineage begins with branches of the first daemon, which would take the later ones for another past.
+        is_of_job = "lineage" in mark if mark else header.spans_nodes
+        return True, "" if is_of_job else header.lineage
+
     def _count_from(self, facts: Facts, is_registered_with_it: bool) -> None:
         """Makes a new run's decay schedules start at the script's update count instead of 0.
 
@@ -192,10 +275,16 @@ class Actions:
 
     def _continue(self, facts: Facts, decision: Decision) -> Count:
         if self._session.record.mismatch == "profiles":
+            self._align()
             self._take_schedules(facts.current.is_created)
         if decision.action is Action.ROLL_BACK and decision.reason is Reason.ASKED:
+            if facts.rewind != "back":
+                self._align()
+            # Left to itself, each node would go back to the nearest version that it happens to have.
+            is_agreed = facts.rewind == "back" and self._session.topology.has_other_nodes
+            steps = [step for step in facts.current.versions if is_agreed and step <= decision.step]
             try:
-                self._roll_back(decision.step, facts.rewind)
+                self._roll_back(max(steps, default=decision.step), facts.rewind)
             except NoVersionError:
                 if facts.rewind != "back":
                     raise
@@ -203,6 +292,8 @@ class Actions:
             return Count(decision.updates or self._session.registered().last_step)
         if decision.action is Action.ROLL_BACK and decision.step != facts.current.step:
             self._roll_back(decision.step, "aside")
+        elif self.shards is not None:
+            self._align()
         elif decision.reason is Reason.UNKNOWN_WEIGHTS:
             # The model's weights match no step of the stored run, so resuming it may be a mistake. Archive a copy
             # first, which is what a rollback to the current step with "archive" does.
@@ -228,28 +319,38 @@ class Actions:
             seeds.update(runs.version_of(session, facts.current, step, missing))
             missing = [name for name in missing if name not in seeds]
         complete = {**seeds, **{name: _first_seed(name, seeds[main].values, step) for name in missing}}
-        lineage = None if header is None else header.lineage
+        session.mark = self._new_mark(facts, decision, header, step)
+        is_here, saved = True, None if header is None else header.lineage
+        if is_same_run and session.mark:
+            is_here, saved = session.topology.together(lambda: self._lineage_at_daemon(header, step), "find the run")
         if is_same_run and session.record.mismatch == "profiles":
             if step < facts.current.step:
                 # The loaded state is older than the stored run, whose later steps will be archived. Roll back before
                 # switching to the script's profiles, so that the archive keeps the profiles that produced those steps.
                 with contextlib.suppress(ArgumentError):
                     stored = session.profiles_at_daemon()
-                    session.register(session.source.named(), step, "must", "restore", stored, lineage)
+                    session.register(session.source.named(), step, "must", "restore", stored, saved)
             self._take_schedules(facts.current.is_created)
+        seeds = complete if facts.replaces or facts.is_moved else seeds
         if is_same_run:
-            seeds_all_profiles = facts.replaces or not missing
-            if lineage is None and seeds_all_profiles:
+            if saved is None and seeds.keys() == complete.keys():
                 # Given any lineage, even an empty one, the daemon writes nothing to disk until all profiles are loaded.
-                lineage = ""
+                saved = ""
+            resume = "anew" if not is_here else "adapt" if facts.is_moved else "must"
             try:
-                session.register(session.source.named(), step, "must", "restore", None, lineage)
+                session.register(session.source.named(), step, resume, "restore", None, saved)
+                session.commit(mismatch="none")
             except ArgumentError:  # The earliest daemons do not support rewind="restore".
                 is_same_run = False
         if is_same_run:
-            session.seed(complete if facts.replaces else seeds, step)
+            session.seed(seeds, step)
         else:
             session.start_new(seeds[main].values, step, complete)
+        is_new_node = session.mark and step and not (is_same_run and is_here)
+        if is_new_node and session.topology.rank == 0:
+            # If this daemon were killed before its first checkpoint, the next one would not know its snapshots.
+            with contextlib.suppress(Error):  # Do not wait for the write.
+                session.client.checkpoint(session.name, timeout=0)
         return missing if step else []
 
     def _take_schedules(self, is_new: bool) -> None:
@@ -258,10 +359,16 @@ class Actions:
             text = "'%s': the run had other schedules, and continues with those of the script"
             _log.warning(text, self._session.name)
 
+    def _align(self) -> None:
+        """Rolls back the nodes that are ahead of the newest step that all have."""
+        if self.shards is not None:
+            self._roll_back(self.shards.step, "aside")
+
     def _roll_back(self, step: int, rewind: str) -> None:
         session = self._session
         profiles = session.profiles_at_daemon() if session.record.mismatch == "profiles" else None
         session.register(session.source.named(), step, "must", rewind, profiles)
+        self.shards = None
 
     def _bring_back(self, run: str | None) -> bool:
         session = self._session
@@ -279,7 +386,7 @@ class Actions:
 
     def _rejoin(self) -> None:
         session = self._session
-        session.join("auto", 0)
+        self._join("auto", 0)
         trainer, is_fresh = session.trainer, session.record.phase is Phase.FRESH
         is_blank = trainer is not None and trainer.last_step <= session.options.updates
         if not all(session.topology.gather("whether the run is blank", is_fresh and is_blank)):

@@ -10,7 +10,7 @@ new. A constructor does not replace a run unless asked to, because most scripts 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from typing import Literal
@@ -43,6 +43,11 @@ class Match(Enum):
     EARLIER = auto()
     INITIAL = auto()
     NONE = auto()
+
+
+# The ways in which the model's weights can match a stored run. If the nodes get different results, the one listed last
+# here is used. A good match on one node proves little, because a frozen shard matches every step.
+_WEAKEST_LAST = (Match.UNTRACKED, Match.NEWEST, Match.EARLIER, Match.INITIAL, Match.NONE)
 
 
 @dataclass(frozen=True)
@@ -81,6 +86,29 @@ class Run:
     id: str | None = field(default=None, compare=False)
     """For an archived run, the id that this rank's daemon has given it."""
     model: str | None = field(default=None, compare=False)  # For an archived run, the name under which it can be read.
+    branches: str = field(default="", compare=False)
+    """The job's lineage of the run's newest version (see _group/lineage.py)."""
+    published: float = field(default=0.0, compare=False)
+    """When that version was published. It is known only for a run that is or was on several nodes."""
+
+
+def weakest(runs: Sequence[Run]) -> Run:
+    """Merges each rank's description of the same run into one, taking the most cautious value of each field.
+
+    For example, the result has only the versions that all ranks have, and `values` is "same" only if it is on all
+    ranks.
+    """
+    matched = max(runs, key=lambda run: (_WEAKEST_LAST.index(run.match), -run.match_step))
+    return replace(
+        matched,
+        step=min(run.step for run in runs),
+        versions=frozenset.intersection(*(run.versions for run in runs)),
+        lineage=max((run.lineage for run in runs), key=("same", "related", "other").index),
+        values=max((run.values for run in runs), key=("same", "rounded", "other").index),
+        shared=None if any(run.shared is None for run in runs) else min(run.shared or 0 for run in runs),
+        has_gaps=any(run.has_gaps for run in runs),
+        excludes_gaps=any(run.excludes_gaps for run in runs),
+    )
 
 
 @dataclass(frozen=True)
@@ -98,6 +126,10 @@ class Loaded:
     """Whether this rank's loaded tensors are 16-bit although the EMA is more precise. This only affects messages."""
     has_other_name: bool = False
     """Whether the state was saved under a run name other than this job's."""
+    is_resumed: bool = False
+    """Whether the state seems to be of a run with this name, whose history rank 0 should find. Only for messages."""
+    is_partial: bool = False
+    """Whether the state lacks a profile, or is 16-bit on some rank, so that the daemons may have better values."""
 
 
 @dataclass(frozen=True)
@@ -137,7 +169,12 @@ class Facts:
     """
     are_weights_rounded: bool = False
     """Whether the weights seem to have been rounded to 16 bits by a checkpoint."""
-    is_shard_lost: bool = False
+    is_moved: bool = False
+    """Whether the job or the stored run is on several nodes, and some daemon lacks the shard that its node needs."""
+    loss: str = ""
+    """Why the daemons have no step of which all shards exist, or "" if they have one. A loss implies `is_moved`."""
+    common_step: int | None = None
+    """The newest step of which all shards exist, if some of them have to be rolled back or moved to resume there."""
     is_loaded_late: bool = False
     """Whether the script has loaded weights after constructing the EMA, and its optimizer state has earlier steps.
 
@@ -242,7 +279,7 @@ class Decision:
 
         The user may then expect the stored run's average, but a read of the new EMA returns the model's own weights.
         """
-        reasons = Reason.SIMILAR_WEIGHTS, Reason.UNKNOWN_WEIGHTS, Reason.FRESH_OPTIMIZER
+        reasons = Reason.SIMILAR_WEIGHTS, Reason.UNKNOWN_WEIGHTS, Reason.FRESH_OPTIMIZER, Reason.SHARD_LOST
         return self.action in (Action.START_NEW, Action.WAIT_NEW) and self.reason in reasons
 
 
@@ -307,7 +344,7 @@ def _is_proven(facts: Facts, decision: Decision) -> bool:
 
 
 def _at_construction(facts: Facts) -> Decision:
-    if facts.mismatch == "none" or facts.is_shard_lost:
+    if facts.mismatch == "none" or facts.is_moved:
         return _held_back(_without_state(facts))
     if facts.replaces:
         return Decision(Action.START_NEW, Reason.ASKED, facts.updates)
@@ -331,7 +368,7 @@ def _for_peek(facts: Facts, decision: Decision) -> Decision:
     WAIT_NEW, which postpones the decision.
     """
     is_exact_rollback = decision.action is Action.ROLL_BACK and not decision.is_guess
-    is_rewind = decision.reason is Reason.ASKED and facts.rewind != "refuse"
+    is_rewind = decision.reason is Reason.ASKED and facts.rewind != "refuse" and not facts.is_moved
     is_certain = is_exact_rollback or is_rewind or decision.action is Action.BRING_BACK or _is_proven(facts, decision)
     if is_certain:
         return decision
@@ -339,7 +376,7 @@ def _for_peek(facts: Facts, decision: Decision) -> Decision:
 
 
 def _held_back(decision: Decision) -> Decision:
-    if decision.action in (Action.START_NEW, Action.ADAPT):
+    if decision.action is Action.START_NEW or (decision.action is Action.ADAPT and decision.reason is Reason.MISMATCH):
         reason = Reason.SIMILAR_WEIGHTS if decision.may_be_of_run else Reason.UNDECIDED
         return Decision(Action.WAIT_NEW, reason, decision.updates)
     return Decision(Action.WAIT, Reason.UNPROVEN if decision.is_guess else Reason.UNDECIDED, decision.updates)
@@ -351,8 +388,10 @@ def _without_state(facts: Facts) -> Decision:
     new = Action.CONTINUE if run.is_created and not facts.is_loaded_late else Action.START_NEW
     if facts.replaces:
         return Decision(new, Reason.ASKED, count)
-    if facts.is_shard_lost:
+    if facts.loss:
         return Decision(Action.START_NEW, Reason.SHARD_LOST, count)
+    if facts.is_moved and (is_asked or not facts.is_training):
+        return Decision(Action.ADAPT, Reason.ASKED if is_asked else Reason.UNPROVEN, count or run.step)
     if facts.mismatch == "layout" and facts.optimizer != "fresh":
         return Decision(Action.ADAPT, Reason.MISMATCH)
     if facts.mismatch in ("layout", "tensors"):
@@ -485,7 +524,7 @@ def _for_state(facts: Facts, loaded: Loaded) -> Decision:
     must_not_inherit = loaded.updates is None and facts.replaces
     if loaded.step == 0 or must_not_inherit:
         return Decision(Action.START_NEW, Reason.OTHER_STATE if run.step else Reason.NO_RUN, count)
-    is_usable = facts.mismatch != "tensors" and not facts.is_shard_lost
+    is_usable = facts.mismatch != "tensors"
     evidence = _evidence(run, facts, loaded) if is_usable else _Evidence.NONE
     for index, archived in sorted(
         enumerate(facts.archived), key=lambda pair: _kinship(pair[1], facts, loaded), reverse=True
@@ -495,7 +534,8 @@ def _for_state(facts: Facts, loaded: Loaded) -> Decision:
         ):
             return Decision(Action.BRING_BACK, Reason.ARCHIVED_RUN, run=index)
     needs_new_layout = is_usable and facts.mismatch == "layout" and (evidence or not loaded.has_ids)
-    if needs_new_layout:
+    is_enough = facts.loss or (facts.is_moved and not loaded.is_partial)
+    if needs_new_layout and not is_enough:
         return Decision(Action.ADAPT, Reason.MISMATCH)
     if evidence is _Evidence.NONE:
         return Decision(Action.START_NEW, Reason.OTHER_STATE if run.step else Reason.NO_RUN, count)

@@ -18,12 +18,14 @@ from ... import _library
 from ..._device.pieces import copier, in_pieces, to_cpu
 from ..._errors import NoProfileError, error_from
 from ..._group import shared_copy
+from ..._group.new_layout import Move, find_repaired
+from ..._group.stored_shards import connected
 from ..._models.modules import canonical_name
 from ..._ranks.node_boxes import gap_in, parts_of
 from ..._tensors import DTYPES, describe, torch_dtype
 from ..reader import Consume, Version
 from ..session import Session
-from ..source import Tensors, boxes_in, map_tensors
+from ..source import Tensors, map_tensors
 from ..state import Header, Incoming, State
 from . import runs
 from .decision import Run
@@ -125,11 +127,11 @@ def of_state(session: Session, state: Incoming, step: int) -> Held:
     """Copies a state into memory that the node's processes share. This is a collective: all ranks must call it."""
     profiles, views, addresses = {}, {}, {}
     for profile, values in state.profiles.items():
-        view = _view_of(session, values)
+        view = runs.view_of(session, values)
         shared, addresses[profile] = session.topology.share(view)
         copy = copier((view[name], shared[name]) for name in view.keys() & shared.keys())
         profiles[profile] = values if state.is_copy and not shared else map_tensors(copy, values)
-        views[profile] = {**shared, **_view_of(session, profiles[profile])}
+        views[profile] = {**shared, **runs.view_of(session, profiles[profile])}
     return Held(replace(state, profiles=profiles, is_copy=True), step, views, addresses, kept_dtypes(session))
 
 
@@ -167,6 +169,29 @@ def of_version(session: Session, run: Run, step: int) -> Held | None:
     return of_state(session, Incoming(profiles, session.record.count.updates, main.calls, is_copy=True), step)
 
 
+def of_shards(session: Session, latest: int | None) -> Held | None:
+    """Copies an EMA that the daemons store in another layout into memory. All ranks must call this function.
+
+    Returns None if the main profile is not available.
+    """
+    plan, main = session.topology.plan, session.options.profile
+    assert plan is not None
+    weights = session.source.named()
+    boxes = runs.view_of(session, weights)
+    needs = dict(enumerate(plan.all_gather("the shards", {name: tuple(box.shape) for name, box in boxes.items()})))
+    with connected(plan, session.client, list(session.options.former_urls)) as clients:
+        found = find_repaired(plan, clients, session.name, latest)
+        stored = next(iter(found.sources.values())).profiles if found and found.sources else {}
+        if found is None or main not in stored:
+            return None
+        move, profiles = Move(plan, clients, session.name, needs, found), {}
+        for profile in stored:
+            profiles[profile] = map_tensors(copier((boxes[name], one) for name, one in move.read(profile)), weights)
+    session.commit(count=session.record.count._replace(uncounted=found.step - stored[main].updates))
+    state = Incoming(profiles, session.record.count.updates, stored[main].calls, is_copy=True)
+    return of_state(session, state, found.step)
+
+
 def attach(session: Session, address: Mapping[str, Any]) -> Held | None:
     """Maps rank 0's shared-memory copy of the EMA into this DDP replica.
 
@@ -202,20 +227,6 @@ def has_node(session: Session, view: Tensors) -> bool:
         if gap_in(box.extent, tuple((tuple(map(sub, offset, box.offset)), extent) for offset, extent in shared)):
             return False
     return True
-
-
-def _view_of(session: Session, values: Tensors) -> dict[str, torch.Tensor]:
-    """Converts this rank's values from the format of Trainer.seed to the names that the daemon's views use."""
-    plan = session.topology.plan
-    if plan is None:
-        return {canonical_name(name): value for name, value in values.items()}
-    view: dict[str, torch.Tensor] = {}
-    for name, part in plan.boxes.items():
-        if name not in plan.further:
-            own = plan.own.get(name, [(part.offset, part.extent)] if 0 in part.extent else [])
-            boxes = (part._replace(offset=offset, extent=extent) for offset, extent in own)
-            view.update((box.name, value) for box, value in zip(boxes, boxes_in({name: values[name]})))
-    return view
 
 
 def kept_dtypes(session: Session) -> dict[str, Dtypes]:

@@ -14,6 +14,7 @@ import logging
 from dataclasses import replace
 from typing import Any
 
+from ..._group.copies import name_of_run
 from ..._models.resemblance import has_16_bits
 from ..pusher import Pusher
 from ..record import Phase
@@ -70,9 +71,10 @@ class Inquiry:
         self._actions.is_created, self._all_see_loads = all(are_created), all(see_loads)
         facts = self._facts("construction", script, exchange(session, Observation(*script.optimizer())))
         step = None if trainer is None or all(are_created) else trainer.last_step
+        step = step if facts.common_step is None else facts.common_step
         # The EMA's update count depends on whether the model's weights match the stored run. Comparing them is a
         # collective, so do it now, while all ranks are here. Later, the script may read the count on one rank only.
-        is_compared = step is not None and not (self.opening.is_asked or topology.is_alone)
+        is_compared = step is not None and not (self.opening.is_asked or topology.is_alone or facts.is_moved)
         if is_compared or session.record.mismatch == "profiles":
             facts = runs.survey(session, facts, None, session.source.named())
         else:
@@ -183,7 +185,7 @@ class Inquiry:
         return is_sure and self.expected(script).action is Action.WAIT_NEW
 
     def _facts(self, occasion: Occasion, script: Script, job: Observation, state: Incoming | None = None) -> Facts:
-        session = self._session
+        session, shards = self._session, self._actions.shards
         has_loaded_weights = job.has_other_values and not self._is_step_unseen(job)
         is_training = job.is_updated or job.has_stepped or job.is_assigned or session.has_optimizer
         may_load_weights = state is not None and job.may_load_weights and not job.is_updated
@@ -199,7 +201,9 @@ class Inquiry:
             optimizer_steps=job.optimizer_steps,
             is_training=is_training,
             is_edited=script.is_edited,
-            is_shard_lost=self._actions.is_shard_lost,
+            is_moved=shards is not None and session.record.mismatch == "layout",
+            loss="" if shards is None else shards.loss,
+            common_step=None if shards is None else shards.step,
             is_loaded_late=job.is_loaded_late,
             may_load_weights=may_load_weights,
             is_rerun=self.opening.is_rerun and not has_loaded_weights,
@@ -210,16 +214,23 @@ class Inquiry:
         return job.is_updated and not (job.has_stepped or self._session.has_optimizer)
 
     def _loaded(self, state: Incoming) -> Loaded:
-        header, replicas = state.header, self._session.topology.replicas
-        # In a multi-node DDP job, each node's daemon keeps its own copy of the EMA. The run ids in a saved state are
-        # those of rank 0's daemon, so ignore them if this rank uses another daemon.
+        session, header, replicas = self._session, state.header, self._session.topology.replicas
+        # In a multi-node DDP job, each node's daemon keeps its own copy of the EMA. A state of release 0.2.0 has the
+        # ids of one of them, which say nothing about the others.
         is_copy = replicas is not None and replicas.elsewhere is not None
-        has_ids = header is not None and bool(header.runs) and not is_copy
+        is_of_copy = header is not None and header.name not in (session.name, name_of_run(header.name))
+        has_ids = header is not None and (bool(header.runs) or header.spans_nodes) and not (is_copy or is_of_copy)
+        # torch.distributed.checkpoint drops the header, and with it the name.
+        has_name = not session.topology.is_alone if header is None else name_of_run(header.name) == session.name
+        is_narrow = self.is_narrow(state)
+        is_partial = is_narrow or not (header or session.profiles(rules=()).keys() <= state.profiles.keys())
         return Loaded(
             state.updates,
             header.step if header is not None else state.updates and self._pusher.step_of(state.updates),
             has_header=header is not None or state.is_own,
             has_ids=has_ids,
-            is_narrow=self.is_narrow(state),
-            has_other_name=header is not None and header.name not in ("", self._session.name),
+            is_narrow=is_narrow,
+            has_other_name=header is not None and name_of_run(header.name) not in ("", name_of_run(session.name)),
+            is_resumed=has_name and session.topology.is_first and not session.is_unnamed,
+            is_partial=any(session.topology.gather("whether the state is partial", is_partial)),
         )

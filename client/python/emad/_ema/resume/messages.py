@@ -25,6 +25,10 @@ OUT_OF_REACH = (
     "Rank 0 has loaded a state, and shares no memory with this process. Load the state on all ranks, or call flush() "
     "on rank 0"
 )
+OTHER_TENSORS = (
+    "the model has other tensors than the stored run. Pass resume='adapt' to resume those that both have, or "
+    "resume='never' to start a new run"
+)
 _RERUN = (
     "This process has trained an EMA under this name before, and the new one continues it from step {}, while the "
     "original class would start anew. Pass resume='never' to start anew, or resume='must' to continue"
@@ -32,11 +36,10 @@ _RERUN = (
 
 _NEW_RUN = {
     Reason.MISMATCH: "the model has other tensors than the existing run; resume='adapt' keeps those that both have",
-    Reason.SHARD_LOST: "a shard of the existing run is missing",
     Reason.INITIAL_WEIGHTS: "the weights are those with which the existing run started",
     Reason.OTHER_WEIGHTS: "the weights do not match the existing run",
     Reason.SIMILAR_WEIGHTS: "the weights only resemble the existing run",
-    Reason.FRESH_OPTIMIZER: "the weights are earlier ones of a stored run, but the optimizer is fresh",
+    Reason.FRESH_OPTIMIZER: "the weights are from the middle of a stored run, but no optimizer state was loaded",
     Reason.UNKNOWN_WEIGHTS: "the weights only resemble the existing run, which has no version up to this step",
     Reason.UNTRACKED: "the weights do not resemble the existing run, which was imported or has no checksums",
 }
@@ -51,6 +54,14 @@ def of_lacking(facts: Facts, decision: Decision, profiles: list[str]) -> str:
     is_kept = decision.action is not Action.START_NEW and not facts.replaces
     stored = "keep the daemon's latest values, or else " if is_kept else ""
     return f"the loaded state lacks the profiles {profiles}, which {stored}start from the main one's values. {EXACT}"
+
+
+def of_loss(name: str, loss: str) -> str:
+    """Returns the error for resume="must" if the nodes have no complete EMA."""
+    return (
+        f"the EMA '{name}' cannot be resumed: {loss}. Name the daemons that had it in former_urls, or leave out "
+        "resume='must' and load a saved state on all ranks with ema.load_state_dict(state)"
+    )
 
 
 def rollback_command(name: str, run: str | None) -> str:
@@ -91,6 +102,15 @@ def report(name: str, facts: Facts, decision: Decision, cause: str, archived_run
         is_exact = is_exact and facts.optimizer != "stepped"
         advice = f". {EXACT}. {_LATE}" if facts.optimizer == "stepped" else ""
         text = f"Starting a new EMA: {_NEW_RUN[reason]}. {previous()}{advice}"
+    elif reason is Reason.SHARD_LOST:
+        is_exact = False
+        text = (
+            f"A new EMA starts, because the stored one cannot be resumed: {facts.loss}. Its shards are archived, and "
+        )
+        text += f"{rollback_command(name, None)} restores each at its daemon. {EXACT}"
+    elif reason is Reason.NO_RUN and updates and facts.loaded is not None and facts.loaded.is_resumed:
+        text = f"Resuming the EMA at step {updates} from the loaded state; the run's earlier scores, best versions and "
+        text += "snapshots are not in this state directory"
     elif reason is Reason.NO_EMA_OF_STEPS:
         steps = "steps" if facts.optimizer_steps is None else f"{facts.optimizer_steps} steps"
         is_exact = False
@@ -140,7 +160,7 @@ def report(name: str, facts: Facts, decision: Decision, cause: str, archived_run
     if is_narrow and uses_loaded_values:
         # Add a note, but do not turn the message into a warning. Third-party EMA classes keep a 16-bit model's EMA in
         # 16 bits, so a state that they saved has lost no precision.
-        text += f"{'. ' if text else ''}The loaded values have 16 bits, so a float32 EMA that was saved in them is rounded. {EXACT}"
+        text += f"{'. ' if text else ''}The loaded values have 16 bits, so a float32 EMA has lost precision. {EXACT}"
     if _is_rerun(facts, decision):
         is_exact, text = False, _RERUN.format(updates)
     displaces_steps = goes_back or (reason is Reason.OTHER_STATE and facts.loaded is not None)

@@ -19,7 +19,7 @@ from ..session import Session
 from ..source import Tensors
 from ..state import Count, Incoming
 from . import held, messages
-from .decision import Action, Decision, Occasion, Reason, Run
+from .decision import Action, Decision, Facts, Occasion, Reason, Run
 from .resumer import Resumer
 
 # A replica that loads a state waits for rank 0's load, because mapping rank 0's copy saves memory. Rank 0 may load much
@@ -55,12 +55,21 @@ class Leader(Resumer):
 
     def open(self) -> None:
         super().open()
+        if self._replicas.elsewhere is None and self._has_run():
+            self._replicas.announce_stored_run((self._session.show() or {}).get("last_update_us") or 0)
         self.announce()
-        elsewhere, updates = self._replicas.elsewhere, self._record.count.updates
-        if elsewhere is not None and elsewhere[0].updates != updates:
+
+    def _report(self, facts: Facts, decision: Decision, state: Incoming | None, cause: str) -> None:
+        super()._report(facts, decision, state, cause)
+        # A loaded state, or weights that match the run, give the same EMA on every node.
+        is_exact = state is not None or decision.reason not in (Reason.ASKED, Reason.NO_RUN)
+        if self._replicas.elsewhere is None or is_exact:
+            return
+        note, writer = self._replicas.elsewhere
+        if note.updates not in (decision.updates, self._inquiry.first.updates):
             warn(
-                f"'{self._session.name}': the average on this host begins at step {updates}, and that on {elsewhere[1].host} at step "
-                f"{elsewhere[0].updates}: until they have come near each other, the hosts evaluate different ones",
+                f"'{self._session.name}': the EMA on this host begins at step {decision.updates}, and that on "
+                f"{writer.host} at step {note.updates}, so the hosts evaluate different values. {messages.EXACT}",
                 ResumeWarning,
             )
 

@@ -101,7 +101,7 @@ class Resumer:
             actions.begin(self._inquiry.first, has_archive)
         self._watch_script()
         is_asked_for = options.resume in ("auto", "must", "adapt") and options.rewind == "refuse"
-        fits = self._record.mismatch == "none" and not actions.is_shard_lost
+        fits = self._record.mismatch == "none" and actions.shards is None
         may_resolve_now = is_asked_for and fits and self._record.phase is Phase.PENDING
         if may_resolve_now and session.topology.has_other_nodes:
             # Apply the resume decision now, so that the nodes need not wait for each other in their first update.
@@ -238,7 +238,10 @@ class Resumer:
         starts_new = self.peek(occasion)
         version = None if self._peeked is None else self._peeked.version
         if self.held is None and version is not None:
-            self._serve(held.of_version(self._session, *version))
+            if self._record.mismatch == "layout" and self._actions.shards and version[0].model is None:
+                self._serve(held.of_shards(self._session, self._actions.latest))
+            else:
+                self._serve(held.of_version(self._session, *version))
         elif self.held is not None and not self.held.is_complete:
             self._complete(self.held)
         if self.held is not None:
@@ -565,7 +568,10 @@ class Resumer:
             self._resolve()
             return
         step = decision.step if decision.action is Action.ROLL_BACK else facts.current.step
-        version = (facts.current, step) if decision.action in (Action.CONTINUE, Action.ROLL_BACK) else None
+        # The daemons cannot serve the run as it is if they are at different steps, or have another layout.
+        needs_copy = decision.action is Action.WAIT and facts.common_step is not None
+        is_copied = needs_copy or decision.action in (Action.CONTINUE, Action.ROLL_BACK)
+        version = (facts.current, step) if is_copied else None
         if version is not None:
             self._script.earlier = runs.fingerprint_of(self._session, self._script.rewritten_weights())
         self._forget_read()
@@ -606,7 +612,7 @@ class Resumer:
         """Whether the daemon may have a run under this name that would be overwritten by sending it a loaded state."""
         record = self._record
         stored = record.count.updates if record.phase is Phase.OPEN else self._inquiry.opening.current.step
-        is_unknown = record.mismatch in ("layout", "tensors") or self._actions.is_shard_lost
+        is_unknown = record.mismatch in ("layout", "tensors") or self._actions.shards is not None
         return record.phase is Phase.LOADED or stored > 0 or is_unknown or self.undo.is_due
 
     def _await_count(self, profiles: Mapping[str, Tensors]) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
@@ -12,17 +12,18 @@ import torch
 
 from ..._errors import Error
 from ..._files.torch_files import map_safetensors
+from ..._group.lineage import of_job, shared_step
+from ..._group.stored_shards import steps_in
 from ..._models import resemblance
 from ..._models.modules import canonical_name
+from ..._ranks.node_boxes import MARK
 from ..session import Seed, Session
 from ..source import Tensors, boxes_in, cpu_copy
 from ..state import Header, Incoming
-from ..trainer import Recognition, shared_step
-from .decision import Facts, Match, Run
+from ..trainer import Recognition
+from . import nodes
+from .decision import Facts, Match, Run, weakest
 
-# The ways in which the model's weights can match a stored run. If the nodes get different results, the one listed last
-# here is used. A good match on one node proves little, because a frozen shard matches every step.
-_WEAKEST_LAST = (Match.UNTRACKED, Match.NEWEST, Match.EARLIER, Match.INITIAL, Match.NONE)
 _ASKING = "ask the daemon about the run"
 
 
@@ -62,12 +63,14 @@ def survey(
         assert trainer is not None and fingerprint is not None
         found = _recognize(session, fingerprint.checksum)
         former = trainer.recognize_archived() if history.get("archived", True) else former
-    steps = _steps_in(history)
+    steps = steps_in(history)
     newest = max(history.get("versions", ()), key=lambda row: row["version"], default=None)
     step = newest["step"] if newest is not None else max(steps, default=0) if trainer is None else trainer.last_step
-    is_readable = session.record.mismatch in ("none", "profiles") and not facts.is_shard_lost
+    is_readable = session.record.mismatch in ("none", "profiles")
     likeness: resemblance.Likeness = "other"
-    current = _run_of({**history, **(history.get("run") or {})}, step, header)
+    is_marked = bool(session.mark) or facts.is_moved or (header is not None and header.spans_nodes)
+    mark, published = topology.together(session.stored_mark, _ASKING) if is_marked else ({}, 0.0)
+    current = replace(_run_of({**history, **(history.get("run") or {})}, step, header, mark), published=published)
     if values is not None and is_readable:
         # Compare the tensors if run ids cannot tell whether the state came from this run. That is the case if the state
         # has no header, or if both descend from the same original run but share no known history. The latter happens
@@ -81,7 +84,12 @@ def survey(
     current = replace(current, match=found.match, match_step=found.step, versions=steps, values=likeness)
     # Older daemons do not list archived runs, and have at most one.
     rows = history.get("archived", [{"id": None, "step": former.last_step}] if former.match is not Match.NONE else [])
-    archived = [_run_of(row, row["step"] or 0, header) for row in rows]
+    # Reading an archived run is slow, and is not needed if the job's lineage leads from the current run to the state.
+    is_elsewhere = (
+        is_marked and header and shared_step(mark.get("lineage", ""), header.lineage, header.step) != header.step
+    )
+    marks = [_mark_of(session, row, current) if is_elsewhere else {} for row in rows]
+    archived = [_run_of(row, row["step"] or 0, header, mark) for row, mark in zip(rows, marks)]
     archived = [
         replace(run, match=former.match, match_step=former.step) if row["id"] == former.run else run
         for run, row in zip(archived, rows)
@@ -95,27 +103,22 @@ def survey(
     votes = resemblance_votes(session, values or weights) if is_readable else []
     excludes_gaps = gaps > 0 and state is None and (-1 in votes or _pushed_each_step(session, step))
     is_rounded = values is not None and fingerprint is not None and fingerprint.is_rounded
-    mine = replace(current, has_gaps=gaps > 0, excludes_gaps=excludes_gaps), archived, sum(votes), is_rounded
+    current = replace(current, has_gaps=gaps > 0, excludes_gaps=excludes_gaps)
+    mine = current, archived, sum(votes), is_rounded
     currents, archives, all_votes, are_rounded = zip(*topology.gather("the runs under the name", mine))
-    if topology.plan is not None and not facts.is_shard_lost:
-        currents = _with_shared_past(currents)
-    return replace(
-        facts,
-        current=replace(_weakest(currents), resembles=sum(all_votes) > 0),
-        archived=tuple(
-            replace(_weakest(per_rank), id=row["id"], model=row.get("model"))
-            for per_rank, row in zip(zip(*archives), rows)
-        ),
-        are_weights_rounded=all(are_rounded),
-        is_archiving=history.get("directory", "") is not None,
-    )
+    facts = replace(facts, are_weights_rounded=all(are_rounded), is_archiving=history.get("directory", "") is not None)
+    if facts.is_moved or (is_marked and topology.plan is not None):
+        here = nodes.AtNode(current, nodes.better_archived(current, archived), sum(votes))
+        return nodes.combined(session, facts, here, values and view_of(session, values))
+    current = replace(weakest(currents), resembles=sum(all_votes) > 0)
+    return replace(facts, current=current, archived=tuple(map(weakest, zip(*archives))))
 
 
 def as_if_restored(session: Session, facts: Facts, index: int) -> Facts:
     """Returns the facts as they would be if the archived run at `index` were the current one."""
     run, steps = facts.archived[index], frozenset[int]()
     with contextlib.suppress(Error):
-        steps = _steps_in(session.client.history(run.model)) if run.model else steps
+        steps = steps_in(session.client.history(run.model)) if run.model else steps
     steps = frozenset.intersection(*session.topology.gather("the steps of an archived run", steps))
     return replace(facts, current=replace(run, versions=steps), archived=(), mismatch="none")
 
@@ -156,8 +159,9 @@ def has_version(session: Session, state: Incoming, step: int) -> bool:
     """Whether a loaded state is the current run's version of `step`. This is not a collective."""
     if state.header is not None:
         shown = session.show() or {}
-        shared = shared_step(shown.get("lineage", ""), state.header.lineage, step)
-        return shared == step and step <= (shown.get("step") or 0)
+        lineages = shown.get("lineage", ""), shown.get("attributes", {}).get(MARK, {}).get("lineage", "")
+        is_in_past = any(shared_step(one, state.header.lineage, step) == step for one in lineages)
+        return is_in_past and step <= (shown.get("step") or 0)
     with contextlib.suppress(Error, LookupError):
         is_reached = step <= ((session.show() or {}).get("step") or 0)
         return is_reached and _compare(session, state.profiles[session.options.profile], step) != "other"
@@ -202,6 +206,20 @@ def parameters_of(session: Session) -> dict[str, list[torch.Tensor]]:
     return {name: boxes for name, boxes in found if any(boxes[0].stride()) or not boxes[0].dim()}
 
 
+def view_of(session: Session, values: Tensors) -> dict[str, torch.Tensor]:
+    """Converts this rank's values from the format of Trainer.seed to the names that the daemon's views use."""
+    plan = session.topology.plan
+    if plan is None:
+        return {canonical_name(name): value for name, value in values.items()}
+    view: dict[str, torch.Tensor] = {}
+    for name, part in plan.boxes.items():
+        if name not in plan.further:
+            own = plan.own.get(name, [(part.offset, part.extent)] if 0 in part.extent else [])
+            boxes = (part._replace(offset=offset, extent=extent) for offset, extent in own)
+            view.update((box.name, value) for box, value in zip(boxes, boxes_in({name: values[name]})))
+    return view
+
+
 def _recognize(session: Session, checksum: int) -> Recognition:
     trainer, topology = session.registered(), session.topology
     # The daemon answers once it has a checksum from every rank, and it remembers those of the previous query. A rank
@@ -219,19 +237,26 @@ def _has_values(weight: torch.Tensor) -> bool:
     return any(weight.stride()) or weight.numel() <= 1
 
 
-def _steps_in(history: Mapping[str, Any]) -> frozenset[int]:
-    stored = (row for row in history.get("generations", ()) if row["state"] == "whole" and history["owned"])
-    return frozenset(row["step"] for row in (*history.get("versions", ()), *stored))
-
-
-def _run_of(row: Mapping[str, Any], step: int, header: Header | None) -> Run:
+def _run_of(row: Mapping[str, Any], step: int, header: Header | None, mark: Mapping[str, Any]) -> Run:
     """Builds a Run from a row of the daemon's history, with its relation to the loaded state's header."""
+    model = row.get("model") if "archived_us" in row else None
+    run = Run(step, branches=of_job(mark, row.get("lineage"), step), id=row.get("id"), model=model)
     if header is None:
-        return Run(step)
-    is_related = row.get("origin") in header.origins
-    lineage: Literal["same", "related", "other"] = "related" if is_related else "other"
-    shared = shared_step(row.get("lineage", ""), header.lineage, min(step, header.step)) if is_related else None
-    return Run(step, lineage="same" if row.get("id") in header.runs else lineage, shared=shared)
+        return run
+    last, is_related = min(step, header.step), row.get("origin") in header.origins
+    shared = shared_step(run.branches, header.lineage, last) if mark or header.spans_nodes else None
+    if shared is None and is_related:
+        shared = shared_step(row.get("lineage", ""), header.lineage, last)
+    lineage: Literal["related", "other"] = "related" if is_related or shared is not None else "other"
+    return replace(run, lineage="same" if row.get("id") in header.runs else lineage, shared=shared)
+
+
+def _mark_of(session: Session, row: Mapping[str, Any], current: Run) -> Mapping[str, Any]:
+    """Returns the attribute `emad.nodes` of an archived run, if it may have more of a state's past than `current`."""
+    if row.get("model") and row["step"] > (current.shared or 0):
+        with contextlib.suppress(Error):
+            return session.stored_mark(row["model"])[0]
+    return {}
 
 
 def _is_shared(current: Run, rows: Iterable[Mapping[str, Any]], header: Header) -> bool:
@@ -270,32 +295,3 @@ def _seed_in(session: Session, tensors: Tensors, metadata: Mapping[str, str]) ->
     updates = int(metadata["emad.updates"])
     calls = float(metadata.get("emad.calls", updates))
     return Seed(cpu_copy(session.source.seed_of_view(tensors)), updates, None if calls == updates else calls)
-
-
-def _with_shared_past(shards: Sequence[Run]) -> tuple[Run, ...]:
-    """Copies `lineage` and `shared` from the ranks whose run id is related to the loaded state to the other ranks.
-
-    Resharding can give a node a new run id, so an unrelated id on some ranks does not prove that it is a different run.
-    """
-    known = [run for run in shards if run.lineage != "other"]
-    past = _weakest(known or shards)
-    return tuple(run if run in known else replace(run, lineage=past.lineage, shared=past.shared) for run in shards)
-
-
-def _weakest(runs: Sequence[Run]) -> Run:
-    """Merges each rank's description of the same run into one, taking the most cautious value of each field.
-
-    For example, the result has only the versions that all ranks have, and `values` is "same" only if it is on all
-    ranks.
-    """
-    matched = max(runs, key=lambda run: (_WEAKEST_LAST.index(run.match), -run.match_step))
-    return replace(
-        matched,
-        step=min(run.step for run in runs),
-        versions=frozenset.intersection(*(run.versions for run in runs)),
-        lineage=max((run.lineage for run in runs), key=("same", "related", "other").index),
-        values=max((run.values for run in runs), key=("same", "rounded", "other").index),
-        shared=None if any(run.shared is None for run in runs) else min(run.shared or 0 for run in runs),
-        has_gaps=any(run.has_gaps for run in runs),
-        excludes_gaps=any(run.excludes_gaps for run in runs),
-    )

@@ -1,0 +1,225 @@
+"""A job on several nodes is killed and requeued. In the end it has what an uninterrupted job on one node has.
+
+EMAD_TEST_LIVES=FIRST:END plays the random lives with these seeds.
+"""
+
+import os
+import random
+from dataclasses import replace
+
+import emad
+import numpy as np
+import pytest
+import requeued_rank
+from conftest import chance
+from ranks import need_gloo
+from requeued_job import Cluster
+from requeued_rank import NAME, Launch
+
+load_file = pytest.importorskip("safetensors.numpy").load_file
+pytestmark = [need_gloo, pytest.mark.skipif(not hasattr(requeued_rank, "init_device_mesh"), reason="needs FSDP2")]
+
+HOSTS = "abcd"
+DISKS = ["home", "home", "shared", "local", "local", "empty"]
+
+
+def seeds():
+    lives = os.environ.get("EMAD_TEST_LIVES")
+    return range(*map(int, lives.split(":"))) if lives else chance().sample(range(10**6), 3)
+
+
+def next_hosts(draw, hosts):
+    others = [host for host in HOSTS if host not in hosts]
+    changes = {
+        "same": hosts,
+        "swapped": hosts[::-1],
+        "replaced": hosts.replace(draw.choice(hosts), draw.choice(others)),
+        "added": (hosts + draw.choice(others))[:3],
+        "removed": hosts.replace(draw.choice(hosts), "") or hosts,
+    }
+    return draw.choice(list(changes.values()))
+
+
+def draw_life(seed):
+    """Returns the kind of disks, and three or four launches."""
+    draw = random.Random(seed)
+    parallelism, disks = draw.choice(["ddp", "fsdp", "fsdp", "hsdp"]), draw.choice(DISKS)
+    disks = "shared" if disks == "home" and parallelism != "ddp" else disks
+    options = {"every": draw.choice([1, 4]), "resume": draw.choice([None, None, None, "auto", "adapt", "never"])}
+    # Without further profiles, torch.distributed.checkpoint saves nothing that names the run.
+    options["posthoc"] = draw.choice([8, 8, None])
+    hosts, first, saves, launches = HOSTS[: draw.choice([1, 2, 2, 2, 3])], 0, [], []
+    ranks_per_node, has_optimizer, count = draw.choice([1, 1, 2]), draw.random() < 0.8, draw.choice([3, 3, 4])
+    for number in range(count):
+        last = first // 8 * 8 + draw.choice([16, 24])
+        steps = range(first + 4, last + 1, 4)
+        launch = Launch(hosts, first, last, parallelism, ranks_per_node, has_optimizer=has_optimizer, options=options)
+        launch.data = dict.fromkeys(range(first + 1, last + 1), number)
+        launch.saves = draw.sample(steps, 2)
+        launch.scores = {step: draw.random() for step in draw.sample(steps, draw.choice([0, 1, 1, 2]) or not number)}
+        launch.written = {step: [draw.randrange(len(hosts))] for step in draw.sample(steps, draw.randrange(3))}
+        launch.is_killed = number < count - 1 and draw.random() < 0.7
+        launches.append(launch)
+        saves = sorted(saves + launch.saves)[: None if draw.random() < 0.7 else -1]
+        hosts, first = next_hosts(draw, hosts), saves[-1]
+    return disks, launches
+
+
+def uninterrupted(launches):
+    """Returns the one launch that computes the steps which the job has not abandoned."""
+    data, scores = {}, {}
+    for launch in launches:
+        data |= launch.data
+        scores = {step: loss for step, loss in scores.items() if step <= launch.first} | launch.scores
+    last, options = launches[-1], {**launches[-1].options, "resume": None}
+    return Launch("a", 0, last.last, "none", data=data, scores=scores, experiment=last.experiment, options=options)
+
+
+def assert_same(cluster, reference, *command):
+    """Both runs give the same file. Only posthoc may warn, because there are so few snapshots."""
+    for one in cluster, reference:
+        assert one.read(*command, "-o", one.directory / "out.safetensors")[1] == "" or "posthoc" in command
+    np.testing.assert_equal(*(load_file(one.directory / "out.safetensors") for one in (cluster, reference)))
+
+
+def scores_of(cluster):
+    with emad.Client(f"dir://{cluster.state}") as client:
+        return {row["step"]: row["value"] for row in client.scores(NAME).get("loss", {}).get("scores", ())}
+
+
+def play(directory, disks, launches):
+    cluster, reference = Cluster(directory / "job", disks), Cluster(directory / "reference", "home")
+    for launch in launches:
+        print(launch.hosts, launch.first, launch.last, launch.scores, launch.written, "killed" * launch.is_killed)
+        reports = cluster.launch(launch)
+        print(*(f"    {rank}: {line}\n" for rank, one in enumerate(reports) for line in one["logged"]), sep="", end="")
+        assert [one["warned"] for one in reports] == [[]] * len(reports)
+        assert reports[0]["name"] == NAME and len({one["header"] for one in reports}) == 1
+        if launch.first and disks != "local":
+            assert sum("best versions" in line for one in reports for line in one["logged"]) == (disks == "empty")
+    whole = uninterrupted(launches)
+    reference.launch(whole)
+    assert_same(cluster, reference, "export")
+    assert scores_of(cluster) == pytest.approx(launches[-1].scores if disks == "empty" else whole.scores)
+    if whole.scores and disks != "empty":
+        assert_same(cluster, reference, "export", "--best", "loss")
+    if whole.options.get("posthoc") and disks != "empty":
+        assert_same(cluster, reference, "posthoc", "--std", "0.2")
+
+
+@pytest.mark.parametrize("seed", seeds())
+def test_a_requeued_job_has_what_an_uninterrupted_one_has(tmp_path, seed):
+    disks, launches = draw_life(seed)
+    one = launches[0]
+    print(disks, one.parallelism, one.ranks_per_node, one.options, f"optimizer={one.has_optimizer}")
+    play(tmp_path, disks, launches)
+
+
+POSTHOC = {"posthoc": 8, "every": 4}
+OTHER_DATA = dict.fromkeys(range(13, 99), 1)
+LIVES = {
+    "a node is killed before its first checkpoint": [
+        Launch("a", 0, 16, saves=[16], scores={8: 2}),
+        Launch("ab", 16, 32, saves=[32], is_killed=True),
+        Launch("ab", 32, 40),
+    ],
+    "the last checkpoint is older than the first snapshot": [
+        Launch("ab", 0, 16, saves=[16], scores={4: 2}, is_killed=True),
+        Launch("ab", 16, 24),
+    ],
+    "a host returns with abandoned steps": [
+        Launch("ab", 0, 24, saves=[12], scores={8: 2, 16: 1}, is_killed=True),
+        Launch("ac", 12, 32, saves=[32], scores={28: 3}, data=OTHER_DATA),
+        Launch("ba", 32, 40, data=OTHER_DATA),
+    ],
+    "all hosts are replaced": [
+        Launch("ab", 0, 24, saves=[12], scores={8: 2, 16: 1}, is_killed=True),
+        Launch("cd", 12, 32, scores={28: 3}, data=OTHER_DATA),
+    ],
+}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("parallelism", ["fsdp", "ddp"])
+@pytest.mark.parametrize("life", LIVES)
+def test_a_life_that_is_seldom_drawn(tmp_path, life, parallelism):
+    play(tmp_path, "local", [replace(one, parallelism=parallelism, options=POSTHOC) for one in LIVES[life]])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("options", [POSTHOC, {}])
+def test_the_parallelism_changes(tmp_path, options):
+    launches = [
+        Launch("ab", 0, 16, saves=[12], scores={8: 2, 16: 1}, is_killed=True),
+        Launch("ab", 12, 24, ranks_per_node=2, saves=[24], scores={20: 3}, data=OTHER_DATA, has_optimizer=False),
+        Launch("b", 24, 32, "none", saves=[32], scores={28: 4}, data=OTHER_DATA),
+        Launch("ab", 32, 40, data=OTHER_DATA),
+    ]
+    play(tmp_path, "local", [replace(one, options=options) for one in launches])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("parallelism", ["fsdp", "ddp"])
+@pytest.mark.parametrize("between", [Launch("ac", 0, 8, experiment=1), Launch("ba", 4, 12, data={8: 1})])
+def test_a_state_brings_its_archived_run_back(tmp_path, parallelism, between):
+    cluster, reference = Cluster(tmp_path / "job", "local"), Cluster(tmp_path / "reference", "home")
+    launches = [Launch("ab", 0, 16, saves=[4, 16], scores={8: 1}), between, Launch("ab", 16, 24)]
+    launches = [replace(one, parallelism=parallelism, options=POSTHOC) for one in launches]
+    for launch in launches:
+        reports = cluster.launch(launch)
+    assert [one["warned"] for one in reports] == [[], []]
+    reference.launch(uninterrupted(launches[::2]))
+    assert_same(cluster, reference, "export", "--best", "loss")
+    assert_same(cluster, reference, "posthoc", "--std", "0.2")
+
+
+STAGGERED = Launch("ab", 0, 40, saves=[8, 40], scores={8: 1}, written={24: [0], 40: [1]}, is_killed=True)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("hosts", ["ab", "ba", "abc"])
+def test_a_job_that_only_reads_changes_no_file(tmp_path, hosts):
+    cluster, reference = Cluster(tmp_path / "job", "local"), Cluster(tmp_path / "reference", "local")
+    cluster.launch(STAGGERED)
+    before, expected = cluster.files(), reference.launch(Launch(hosts, 0, 8))
+    for resume, first in (None, 8), ("never", 8), ("adapt", 8), ("adapt", 0):
+        reports = cluster.launch(Launch(hosts, first, first, options={"resume": resume}))
+        assert cluster.files() == before, resume
+        for key in "values", "updates", "warned":
+            np.testing.assert_equal([one[key] for one in reports], [one[key] for one in expected])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("hosts, resume", [("ab", None), ("ab", "must"), ("ba", "auto")])
+def test_without_a_state_the_nodes_roll_back_to_their_common_step(tmp_path, hosts, resume):
+    written = {16: [0], 24: [1], 32: [0], 40: [1]}
+    resumed = Launch(hosts, 8, 16, loads_ema=False, options={"resume": resume})
+    play(tmp_path, "local", [replace(STAGGERED, written=written), resumed])
+
+
+@pytest.mark.long
+def test_without_a_state_or_a_common_step_a_new_ema_starts(tmp_path):
+    cluster = Cluster(tmp_path, "local")
+    cluster.launch(replace(STAGGERED, scores={}))
+    reports = cluster.launch(Launch("ab", 40, 48, loads_ema=False))
+    assert [(len(one["warned"]), one["updates"]) for one in reports] == [(1, 8), (0, 8)]
+    assert cluster.read("export", "-o", tmp_path / "out.safetensors")[0]["step"] == 8
+
+
+@pytest.mark.long
+def test_shards_of_two_experiments_are_not_joined(tmp_path):
+    cluster = Cluster(tmp_path, "local")
+    cluster.launch(Launch("ab", 0, 8))
+    cluster.launch(Launch("ac", 0, 8, experiment=1))
+    reports = cluster.launch(Launch("ab", 0, 4, options={"resume": "auto"}))
+    assert [(len(one["warned"]), one["updates"]) for one in reports] == [(1, 4), (0, 4)]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("hosts", ["a", "ab"])
+@pytest.mark.parametrize("last, step", [(30, 28), (29, 21)])
+def test_a_snapshot_that_is_due_after_the_last_copy_is_written(tmp_path, hosts, last, step):
+    cluster = Cluster(tmp_path, "local")
+    cluster.launch(Launch(hosts, 0, last, options={"every": 7, "posthoc": 10}))
+    assert max(int(path.stem) for path in cluster.files() if "snapshots" in path.parts) == step
+    assert cluster.read("posthoc", "--std", "0.1", "-o", tmp_path / "out.safetensors")[0]["step"] == step

@@ -1,0 +1,141 @@
+"""One rank of one launch of a job that is preempted and requeued. requeued_job.py starts it."""
+
+import contextlib
+import logging
+import os
+import signal
+import time
+import traceback
+import warnings
+import zlib
+from dataclasses import dataclass, field
+
+import emad.torch
+import torch
+import torch.distributed as dist
+from torch import nn
+
+with contextlib.suppress(ImportError):  # imported here once, and not by each rank
+    import torch._dynamo
+    import torch.distributed.checkpoint as dcp
+    from torch.distributed.fsdp import fully_shard
+    from torch.distributed.tensor import distribute_tensor, init_device_mesh
+
+NAME = "run/net"
+
+
+@dataclass
+class Launch:
+    hosts: str  # a letter for each host
+    first: int  # the step of the checkpoint to resume from, or 0
+    last: int
+    parallelism: str = "fsdp"  # or "hsdp", "ddp", "none"
+    ranks_per_node: int = 1
+    data: dict = field(default_factory=dict)  # by step; steps that are computed again get other weights
+    experiment: int = 0  # the weights of two experiments do not resemble each other
+    saves: tuple = ()
+    scores: dict = field(default_factory=dict)
+    written: dict = field(default_factory=dict)  # by step, the nodes whose daemons write a checkpoint
+    is_killed: bool = False
+    loads_ema: bool = True
+    has_optimizer: bool = True
+    options: dict = field(default_factory=dict)
+
+
+class Net(nn.Module):
+    """The rows divide unevenly, and most ranks have no row of the token and of the head."""
+
+    def __init__(self):
+        super().__init__()
+        self.token = nn.Parameter(torch.zeros(1, 1, 12))
+        self.up, self.down, self.head = nn.Linear(12, 19), nn.Linear(19, 13), nn.Linear(13, 1)
+
+
+def set_weights(net, launch, step):
+    """Stands for an optimizer step whose result does not depend on the sharding."""
+
+    def noise(shape, *seed):
+        return torch.randn(shape, generator=torch.Generator().manual_seed(zlib.crc32(repr(seed).encode())))
+
+    for name, weight in net.state_dict().items():
+        values = noise(weight.shape, name, launch.experiment)
+        values += noise(weight.shape, name, step, launch.data.get(step, 0)) / 10
+        if hasattr(weight, "placements"):
+            values = distribute_tensor(values, weight.device_mesh, weight.placements, src_data_rank=None).to_local()
+        local(weight).copy_(values)
+
+
+def local(tensor):
+    return tensor.to_local() if hasattr(tensor, "placements") else tensor
+
+
+def parallel(net, launch):
+    if launch.parallelism == "ddp":
+        return nn.parallel.DistributedDataParallel(net)
+    if launch.parallelism == "hsdp":
+        shape = len(launch.hosts), launch.ranks_per_node
+        return fully_shard(net, mesh=init_device_mesh("cpu", shape, mesh_dim_names=("replicate", "shard")))
+    return fully_shard(net) if launch.parallelism == "fsdp" else net
+
+
+def train(launch, node, report):
+    net = Net()
+    model = parallel(net, launch)
+    set_weights(net, launch, 0)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    options = {"schedule": "constant:decay=0.9", "every": 1, "name": NAME, "timeout": 240, **launch.options}
+    ema = emad.torch.ModelEMA(model, optimizer=optimizer if launch.has_optimizer else None, **options)
+    client = emad.Client(timeout=240)
+    if launch.first:
+        state = {"model": net.state_dict(), **({"ema": ema.state_dict()} if launch.loads_ema else {})}
+        dcp.load(state, checkpoint_id=f"step-{launch.first}")
+        net.load_state_dict(state["model"])
+        if launch.loads_ema:
+            ema.load_state_dict(state["ema"])
+    for step in range(launch.first + 1, launch.last + 1):
+        optimizer.step()
+        ema.fence()
+        set_weights(net, launch, step)
+        ema.update(model)
+        if step % 4:
+            continue
+        # The daemon would skip a snapshot while it writes the one before, which at real sizes is long ago.
+        ema.flush()
+        while client.show(ema.name)["snapshot_pending"]:
+            time.sleep(0.005)
+        if step in launch.scores:
+            ema.score(loss=launch.scores[step])
+        if step in launch.saves:
+            dcp.save({"model": net.state_dict(), "ema": ema.state_dict()}, checkpoint_id=f"step-{step}")
+        if node in launch.written.get(step, ()):
+            client.checkpoint(ema.name)
+        dist.barrier()
+    state = ema.state_dict()
+    report.update(name=ema.name, updates=ema.updates, header=state.get("emad", {}).get("header"))
+    report["values"] = {name: local(value).numpy() for name, value in state["ema"].items()}
+    dist.barrier()
+    if not launch.is_killed:
+        ema.close()
+    return ema
+
+
+def run(pipe, launch, rank, environment, directory):
+    """Sends what the rank has seen, and then waits to be killed."""
+    os.environ.clear()
+    os.environ.update(environment)
+    os.chdir(directory)
+    torch.set_num_threads(1)
+    report = {"logged": [], "warned": []}
+    handler = logging.Handler()
+    handler.emit = lambda record: report["logged"].append(record.getMessage())
+    logging.getLogger("emad").addHandler(handler)
+    warnings.simplefilter("always", RuntimeWarning)
+    warnings.showwarning = lambda text, *_: isinstance(text, RuntimeWarning) and report["warned"].append(str(text))
+    try:
+        store = f"file://{directory}/store-{environment['SLURM_JOB_ID']}"
+        dist.init_process_group("gloo", store, rank=rank, world_size=int(environment["WORLD_SIZE"]))
+        _ema = train(launch, rank // launch.ranks_per_node, report)
+    except Exception:  # noqa: BLE001  # the test is to see it
+        report["error"] = traceback.format_exc()
+    pipe.send(report)
+    signal.pause()

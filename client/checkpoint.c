@@ -99,8 +99,8 @@ int emad_rollback(struct emad_client *client, const char *model, uint64_t step, 
 	if (code == 0 && flags & ~known)
 		code = reason_set(&reason, STATUS_EARGUMENT, "flags are %#x, of which only %#x are known", flags, known);
 	if (code == 0 && flags & EMAD_ROLLBACK_ASIDE && flags != EMAD_ROLLBACK_ASIDE)
-		code = reason_set(&reason, STATUS_EARGUMENT, "restoring an archived run cannot be combined with a dry run or "
-		                  "before_change");
+		code = reason_set(&reason, STATUS_EARGUMENT,
+		                  "an archived run cannot be restored with dry_run or before_change: omit that option");
 	/* A daemon of an earlier release does not know `aside`. With this step it finds nothing to do. */
 	request_set(&request, step, flags & EMAD_ROLLBACK_ASIDE ? UINT64_MAX : step);
 	if (flags & EMAD_ROLLBACK_ASIDE)
@@ -120,7 +120,8 @@ int emad_rollback(struct emad_client *client, const char *model, uint64_t step, 
 static int run_set(struct request *request, const char *run, struct reason *reason)
 {
 	if (!run || strlen(run) != RUN_ID_DIGITS || strspn(run, "0123456789abcdefABCDEF") != RUN_ID_DIGITS)
-		return reason_set(reason, STATUS_EARGUMENT, "the id of a run has %d hexadecimal digits; the model's history lists the ids",
+		return reason_set(reason, STATUS_EARGUMENT,
+		                  "a run id must have %d hexadecimal digits; 'emactl history' lists the ids",
 		                  RUN_ID_DIGITS);
 	request_set(request, run, strtoull(run, NULL, 16));
 	return 0;

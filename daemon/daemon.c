@@ -84,8 +84,10 @@ static int service_start(struct daemon *daemon, struct reason *reason)
 		daemon_log_say(&daemon->daemon_log, EVENT_WARNING, few_files.text);
 	daemon->connection_count_max = settings.connection_count_max;
 	if (settings.open_file_count_max > 0)
-		snprintf(daemon->few_files, sizeof daemon->few_files, "; %" PRIu64 " open files allow %" PRIu64 " segments and %" PRIu64
-		         " connections", settings.open_file_count_max, settings.segment_count_max, settings.connection_count_max);
+		snprintf(daemon->few_files, sizeof daemon->few_files,
+		         "; the limit of %" PRIu64 " open files allows only %" PRIu64 " segments and %" PRIu64 " "
+		         "connections",
+		         settings.open_file_count_max, settings.segment_count_max, settings.connection_count_max);
 	code = service_create(&host, &settings, &daemon->facts, &daemon->service);
 	return code ? reason_set(reason, code, "not enough memory to start") : 0;
 }
@@ -98,8 +100,10 @@ static void warn_of_owner(struct daemon *daemon)
 
 	if (runtime->uid == geteuid() || runtime->uid == 0)
 		return;
-	reason_set(&reason, 0, "the runtime directory '%s' belongs to uid %u, who can put other sockets in the place of the daemon's: "
-	           "choose one of its own with --runtime-dir", runtime->path, (unsigned)runtime->uid);
+	reason_set(&reason, 0,
+	           "the runtime directory '%s' belongs to uid %u, who could replace the daemon's sockets: choose a "
+	           "directory of the daemon's user with --runtime-dir",
+	           runtime->path, (unsigned)runtime->uid);
 	daemon_log_say(&daemon->daemon_log, EVENT_WARNING, reason.text);
 }
 
@@ -150,7 +154,7 @@ static int start(struct daemon *daemon, struct reason *reason)
 	if (code)
 		return reason_set(reason, code, "not enough memory to start");
 	if (!daemon->files)
-		daemon_log_say(&daemon->daemon_log, EVENT_NOTICE, "no checkpoints: without a state directory (--state-dir) the averages "
+		daemon_log_say(&daemon->daemon_log, EVENT_NOTICE, "no checkpoints: without a state directory (--state-dir) the EMAs "
 		               "are lost when this daemon exits");
 	if (!service_recovering(daemon->service))
 		sockets_open(daemon);

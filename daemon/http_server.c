@@ -4,6 +4,7 @@
 #include "daemon/http_server.h"
 
 #include <stdio.h>
+#include <string.h>
 #include <sys/socket.h>
 
 #include "daemon/io/http/http.h"
@@ -11,6 +12,7 @@
 #include "daemon/peer_access.h"
 #include "daemon/threads.h"
 #include "daemon/time_now.h"
+#include "proto/system/user_directory.h"
 
 static bool on_request(void *context, const struct web_request *request, struct web_answer *ret_answer)
 {
@@ -79,9 +81,12 @@ int http_server_start(struct daemon *daemon, struct reason *reason)
 	for (uint32_t i = 0; !code && http_name(daemon->http, i, name, &is_loopback); i++) {
 		bytes += (size_t)snprintf(daemon->http_listen + bytes, sizeof daemon->http_listen - bytes, "%s%s", bytes ? " " : "", name);
 		bytes = bytes < sizeof daemon->http_listen ? bytes : sizeof daemon->http_listen - 1;
+		/* The socket for `emactl page` is in a directory that only the daemon's user can enter. */
+		if (daemon->users.fd >= 0 && strcmp(basename(name), USER_DIRECTORY_PAGE) == 0)
+			continue;
 		snprintf(text, sizeof text, "HTTP at %s, %s", name, daemon->http_token[0]
-		         ? "for clients that bear the token"
-		         : "where everybody who reaches it may read (http-token-file= is not set)");
+		         ? "for clients with the token"
+		         : "readable by everybody who can connect (http-token-file= is not set)");
 		daemon_log_say(&daemon->daemon_log, daemon->http_token[0] || is_loopback ? EVENT_NOTICE : EVENT_WARNING,
 		               text);
 	}
@@ -95,7 +100,7 @@ void http_server_reconfigure(struct daemon *daemon, const struct config *config)
 	if (!daemon->http || token_read(config->http_token_file, daemon->http_token, &reason) == 0)
 		return;
 	daemon_log_say(&daemon->daemon_log, EVENT_ERROR, reason.text);
-	daemon_log_say(&daemon->daemon_log, EVENT_ERROR, "the token for HTTP stays as it was");
+	daemon_log_say(&daemon->daemon_log, EVENT_ERROR, "keeping the previous HTTP token");
 }
 
 void http_server_stop(struct daemon *daemon)

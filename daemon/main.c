@@ -128,9 +128,9 @@ static int check_print(const struct config *config)
 		fprintf(stderr, "emad: %s\n", gap);
 	for (uint32_t i = 0; i < config->file_count; i++)
 		printf("%s: %s\n", config->files[i],
-		       config->doubts.count > 0 ? "can be used, but see above" : "nothing is wrong");
+		       config->doubts.count > 0 ? "valid, but see the warnings above" : "nothing is wrong");
 	if (config->file_count == 0)
-		printf("%s: not there, which is right too\n", CONFIG_FILE_DEFAULT);
+		printf("%s: not found; using defaults\n", CONFIG_FILE_DEFAULT);
 	return EX_OK;
 }
 

@@ -43,8 +43,10 @@ int network_files_check(const struct config *config, const struct network_files 
 
 	for (uint32_t i = 0; network_url(config->listen, i, url, sizeof url); i++) {
 		if (!network_url_is_local(url) && !config->token_file[0])
-			return reason_set(reason, STATUS_EARGUMENT, "listen=%s: other hosts may connect there, and without token-file= "
-			                  "they cannot be authenticated: name one, or listen at 127.0.0.1", url);
+			return reason_set(reason, STATUS_EARGUMENT,
+			                  "listen=%s: other hosts may connect there, and without token-file= they "
+			                  "cannot be authenticated: set token-file=, or listen at 127.0.0.1",
+			                  url);
 		if (network_url_is_secret(url) && (!files->certificate || !files->key))
 			return reason_set(reason, STATUS_EARGUMENT, "listen=%s needs %s=: a file in PEM format", url,
 			                  files->certificate ? "tls-key" : "tls-certificate");

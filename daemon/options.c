@@ -174,7 +174,7 @@ int options_parse(struct options *options, int argc, char **argv)
 		return EX_USAGE;
 	}
 	if (options->json && options->action != OPTIONS_PRINT) {
-		fputs("emad: --json goes with --print-config\n", stderr);
+		fputs("emad: --json needs --print-config\n", stderr);
 		return EX_USAGE;
 	}
 	return values_check(options);
@@ -330,7 +330,8 @@ void options_configure(const struct options *options, struct config *ret_config,
 			continue;
 		option_set(options, config, i, faults);
 		if (options->is_replaced[i])
-			config_fault(&config->doubts, 0, "--%s is given several times, and the last one alone counts: %.200s%s",
+			config_fault(&config->doubts, 0,
+			             "--%s is given several times, and only the last one is used: %.200s%s",
 			             config_keys[i].name, options->values[i],
 			             config_is_list(&config_keys[i]) ? " (write a list with commas)" : "");
 	}

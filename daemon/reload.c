@@ -39,7 +39,7 @@ static void faults_say(const struct config_faults *faults, struct daemon_log *da
 	char text[160];
 	uint32_t shown = reasons_say(faults, EVENT_ERROR, daemon_log);
 
-	snprintf(text, sizeof text, "the configuration stays as it was: %" PRIu32 " fault%s in the new one%s", faults->count,
+	snprintf(text, sizeof text, "the configuration was not reloaded: it has %" PRIu32 " error%s%s", faults->count,
 	         faults->count == 1 ? "" : "s", shown < faults->count ? ", the first of which are above" : "");
 	outcome_say(daemon_log, EVENT_ERROR, text);
 }
@@ -74,12 +74,14 @@ static void differences_say(const struct config *before, const struct config *af
 	}
 	if (before->settings.default_count != after->settings.default_count ||
 	    memcmp(before->defaults, after->defaults, sizeof before->defaults) != 0) {
-		snprintf(text, sizeof text, "%" PRIu32 " [model PATTERN] sections now, %" PRIu32
-		         " before, for models that are registered from now on", after->settings.default_count, before->settings.default_count);
+		snprintf(text, sizeof text,
+		         "there are now %" PRIu32 " [model PATTERN] sections (%" PRIu32 " before); they apply to "
+		         "models that register from now on",
+		         after->settings.default_count, before->settings.default_count);
 		daemon_log_say(daemon_log, EVENT_NOTICE, text);
 		changed++;
 	}
-	snprintf(text, sizeof text, "the configuration was read again: %" PRIu32 " difference%s", changed,
+	snprintf(text, sizeof text, "the configuration was reloaded: %" PRIu32 " change%s", changed,
 	         changed == 1 ? "" : "s");
 	outcome_say(daemon_log, EVENT_NOTICE, text);
 }
@@ -125,7 +127,7 @@ static struct network_files *network_take(struct daemon *daemon, struct reading 
 	    (!daemon->listening || network_files_same(network, daemon->network) || sockets_secure(daemon, network, reason) == 0))
 		return network;
 	network_files_free(network);
-	snprintf(text, sizeof text, "the configuration stays as it was: %s", reason->text);
+	snprintf(text, sizeof text, "the configuration was not reloaded: %s", reason->text);
 	outcome_say(&daemon->daemon_log, EVENT_ERROR, text);
 	return NULL;
 }
@@ -167,7 +169,8 @@ static void reconfigure(struct daemon *daemon, struct reading *reading)
 		daemon->config = before;
 		network_files_free(network);
 		free(config);
-		outcome_say(&daemon->daemon_log, EVENT_ERROR, "the configuration stays as it was: not enough memory for connections-max");
+		outcome_say(&daemon->daemon_log, EVENT_ERROR,
+		            "the configuration was not reloaded: not enough memory for connections-max");
 		return;
 	}
 	daemon->daemon_log.severity_max = (enum event_severity)config->log_level;
@@ -227,7 +230,7 @@ void reload_run(struct daemon *daemon)
 	reading = calloc(1, sizeof *reading);
 	config = calloc(1, sizeof *config);
 	if (!reading || !config) {
-		outcome_say(&daemon->daemon_log, EVENT_ERROR, "the configuration stays as it was: not enough memory to read it again");
+		outcome_say(&daemon->daemon_log, EVENT_ERROR, "the configuration was not reloaded: not enough memory");
 		free(reading);
 		free(config);
 		reloaded(daemon);

@@ -66,7 +66,7 @@ static void preemption_prepare(struct daemon *daemon, int number)
 		return;
 	snprintf(text, sizeof text, "SIG%s: %s", sigabbrev_np(number),
 	         daemon->files ? "the job may be preempted soon, writing a checkpoint of every model"
-	                       : "the job may be preempted soon, and without a state directory (--state-dir) the averages are lost when "
+	                       : "the job may be preempted soon, and without a state directory (--state-dir) the EMAs are lost when "
 	                       "this daemon exits");
 	/* SIGXCPU comes every second until the end, so the log may leave this line out. */
 	daemon_log_event(&daemon->daemon_log, &(struct event){ .severity = EVENT_WARNING, .text = text, .origin = "signals",

@@ -131,7 +131,8 @@ static int network_start(struct daemon *daemon, struct reason *reason)
 		if (code && !does_without)
 			return code;
 		if (does_without)
-			snprintf(daemon->unreachable, sizeof daemon->unreachable, "other hosts cannot reach its daemon, for %s is in use", url);
+			snprintf(daemon->unreachable, sizeof daemon->unreachable,
+			         "other hosts cannot reach its daemon, because %s is in use", url);
 		if (does_without)
 			snprintf(text, sizeof text, "%s: other hosts cannot reach this daemon there, and it continues without that "
 			         "address", reason->text);
@@ -211,9 +212,12 @@ void sockets_open(struct daemon *daemon)
 	daemon->listening = true;
 	daemon->error = service_recovery_error(daemon->service);
 	if (daemon->error)
-		reason_set(daemon->reason, daemon->error, "%s to recover every model from its checkpoints: nothing was changed on disk; "
-		           "start it again when there %s", daemon->error == -ENOMEM ? "not enough memory" : "too few files may be open",
-		           daemon->error == -ENOMEM ? "is more" : "may be more (LimitNOFILE= of the unit; in a shell ulimit -Hn)");
+		reason_set(daemon->reason, daemon->error,
+		           "%s to recover every model from its checkpoints: nothing was changed on disk; %s, and "
+		           "restart the daemon",
+		           daemon->error == -ENOMEM ? "not enough memory" : "too few file descriptors",
+		           daemon->error == -ENOMEM ? "free some memory" : "raise LimitNOFILE= of the unit (in a shell ulimit "
+		                                                  "-Hn)");
 	deadline_sockets(true);
 	if (!daemon->error)
 		daemon->error = start(daemon, daemon->reason);

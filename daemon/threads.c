@@ -207,8 +207,10 @@ int threads_recover_memory(struct daemon *daemon, struct reason *reason)
 	if (code)
 		return code;
 	if (found.count > 0) {
-		snprintf(text, sizeof text, "%" PRIu32 " segments of an earlier daemon, %.1f MiB: %" PRIu32
-		         " kept by the service manager, %" PRIu32 " files%s%s", found.count, (double)found.bytes / 1048576.0,
+		snprintf(text, sizeof text,
+		         "found %" PRIu32 " shared memory segments of the previous daemon (%.1f MiB): %" PRIu32 " "
+		         "kept by the service manager, %" PRIu32 " files%s%s",
+		         found.count, (double)found.bytes / 1048576.0,
 		         found.count - found.file_count, found.file_count, daemon->segments_dir[0] ? " in " : "",
 		         daemon->segments_dir);
 		daemon_log_say(&daemon->daemon_log, EVENT_NOTICE, text);

@@ -85,7 +85,7 @@ static void on_drain(uv_timer_t *timer)
 		return;
 	}
 	daemon_log_say(&daemon->daemon_log, EVENT_WARNING,
-	               "not everything that was accepted could be applied or checkpointed before stop-timeout= expired");
+	               "stop-timeout= expired before all queued updates were applied and checkpointed");
 	uv_stop(&daemon->loop);
 }
 

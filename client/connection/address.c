@@ -50,8 +50,9 @@ static int sockets_locate(struct client_address *address, struct reason *reason)
 
 	if (strlen(path) > path_bytes_max || directory_bytes + strlen(ATTACH_NAME) > path_bytes_max)
 		return reason_set(reason, STATUS_EARGUMENT,
-				  "the socket path %s has %zu bytes, with %s beside it; the limit is %zu", path,
-				  strlen(path), ATTACH_NAME, path_bytes_max);
+				  "the socket path %s is too long (%zu bytes with the name %s; the limit is %zu): use "
+				  "a shorter directory",
+				  path, strlen(path), ATTACH_NAME, path_bytes_max);
 	address->socket_path = path;
 	if (asprintf(&address->attach_path, "%.*s%s", (int)directory_bytes, path, ATTACH_NAME) < 0)
 		address->attach_path = NULL;

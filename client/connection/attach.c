@@ -66,7 +66,8 @@ int attach_open(const char *path, int64_t deadline_ms, int *ret_connection, stru
 		if (wait_left_ms(deadline_ms) == 0) {
 			close(fd);
 			return reason_set(reason, STATUS_ETIMEOUT,
-			                  "%s: too many connections wait for the daemon: run 'emactl doctor'", path);
+			                  "%s: too many connections are waiting for the daemon: run 'emactl doctor'",
+			                  path);
 		}
 		poll(NULL, 0, CONNECT_RETRY_MS);
 	}

@@ -24,8 +24,9 @@ int client_process_check(pid_t opened_by, struct reason *reason)
 	if (here == opened_by)
 		return 0;
 	return reason_set(reason, STATUS_EFORKED,
-	                  "this handle belongs to process %d and cannot be used in its child %d: open one there after exec "
-	                  "(in Python: multiprocessing's 'spawn' or 'forkserver')",
+	                  "this connection was opened by process %d and cannot be used in its forked child %d: start "
+	                  "the child with exec (in Python: multiprocessing's 'spawn' or 'forkserver'), and connect "
+	                  "there",
 	                  (int)opened_by, (int)here);
 }
 
@@ -255,7 +256,8 @@ int client_attach_open(struct emad_client *client, int64_t deadline_ms, int *ret
 		return nodes_refuse(client, reason);
 	if (!client->address->attach_path)
 		return reason_set(reason, STATUS_EARGUMENT,
-		                  "%s: memory can be shared only with a daemon on this host, by an ipc:// url", client->address->url);
+		                  "%s: memory can be shared only with a daemon on this host, through an ipc:// url",
+		                  client->address->url);
 	deadline_ms = client_bound(client, deadline_ms);
 	code = attach_open(client->address->attach_path, deadline_ms, ret_connection, reason);
 	if (code == STATUS_EAWAY && address_restart(client) && link_wait(client->link, deadline_ms, reason) == 0)

@@ -75,8 +75,9 @@ static int token_take(const char *option, char **ret_token, struct reason *reaso
 	token = typed_first_line(text);
 	if (strpbrk(token, " \t")) {
 		free(text);
-		return reason_set(reason, STATUS_EARGUMENT, "EMAD_TOKEN_FILE: its first line contains spaces: the file must hold only "
-		                  "the token, without the name and the class that the daemon's list has");
+		return reason_set(reason, STATUS_EARGUMENT,
+		                  "EMAD_TOKEN_FILE: its first line contains spaces: the file must hold only the "
+		                  "token, without the name and the class from the daemon's token file");
 	}
 	memmove(text, token, strlen(token) + 1);
 	*ret_token = text;

@@ -277,8 +277,10 @@ static int daemon_spawn(const struct own_daemon *own, const char *log, int *ret_
 	close(life[0]);
 	if (code)
 		return reason_set(reason, code, "/bin/sh cannot be started: %s", strerrordesc_np(-code));
-	return reason_set(reason, STATUS_EAWAY, "there is no program '%s' to start a daemon with: install emad, or set EMAD_SOCKET to "
-	                  "a running daemon", program);
+	return reason_set(reason, STATUS_EAWAY,
+	                  "cannot start a daemon, because the program '%s' was not found: install emad, or set "
+	                  "EMAD_SOCKET to a running daemon",
+	                  program);
 }
 
 /* The daemon averages for all ranks, so it must not inherit the one core to which the starting thread may be bound. */

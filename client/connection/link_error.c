@@ -89,28 +89,33 @@ static int link_late(const struct link *link, bool greeted, struct reason *reaso
 		return reason_set(reason, STATUS_ETIMEOUT,
 		                  "the daemon at %s accepts connections but did not answer in time: it may be stopped "
 		                  "or overloaded%s", link->address.url,
-		                  link->options.socket_path ? "" : ", or its host drops our packets (IPAddressAllow= of its unit)");
-	return reason_set(reason, STATUS_ETIMEOUT, "%s: %s before there was a connection: check "
-	                  "the address, DNS and firewalls (at the daemon's host: IPAddressAllow= of its unit)", link->address.url,
-	                  nng_strerror(NNG_ETIMEDOUT));
+		                  link->options.socket_path ? "" : ", or its host blocks this one (check "
+		                                                   "IPAddressAllow= in its systemd unit)");
+	return reason_set(reason, STATUS_ETIMEOUT,
+	                  "%s: %s while connecting: check the address, DNS, firewalls, and IPAddressAllow= in the "
+	                  "daemon's systemd unit",
+	                  link->address.url, nng_strerror(NNG_ETIMEDOUT));
 }
 
 int connection_fault(const struct link *link, int code, bool broke, struct reason *reason)
 {
 	if (code == NNG_EAGAIN)
-		return reason_set(reason, STATUS_ETIMEOUT, "%s: too many connections wait for the daemon: run 'emactl doctor'",
+		return reason_set(reason, STATUS_ETIMEOUT,
+		                  "%s: too many connections are waiting for the daemon: run 'emactl doctor'",
 		                  link->address.url);
 	if (link_code(code) == STATUS_ETIMEOUT)
 		return link_late(link, broke, reason);
 	if (code == NNG_EPEERAUTH || code == NNG_ECRYPTO)
 		return reason_set(reason, -EACCES,
-		                  "%s: the TLS handshake failed: %s (is the daemon's certificate valid, from a CA in EMAD_TLS_CA, and "
-		                  "for this name, or that in EMAD_TLS_NAME%s?)",
+		                  "%s: the TLS handshake failed: %s. Check that the daemon's certificate is valid, is "
+		                  "signed by a CA in EMAD_TLS_CA, and matches the host name or EMAD_TLS_NAME%s",
 		                  link->address.url, nng_strerror(code),
-		                  link->options.credentials->certificate ? ", and does the daemon trust EMAD_TLS_CERTIFICATE, and "
-		                                                           "does that match EMAD_TLS_KEY" : "");
+		                  link->options.credentials->certificate ? ". Also check that the daemon trusts "
+		                                                           "EMAD_TLS_CERTIFICATE, and that EMAD_TLS_KEY is "
+		                                                           "its key" : "");
 	if (code == NNG_EPROTO)
-		return reason_set(reason, STATUS_EPROTOCOL, "what answers at %s is not emad", link->address.url);
+		return reason_set(reason, STATUS_EPROTOCOL, "the server at %s is not emad: check the address and port",
+		                  link->address.url);
 	if (code == NNG_EADDRINVAL)
 		return reason_set(reason, STATUS_EAWAY, "cannot resolve the host or port in %s: check DNS, /etc/hosts, "
 		                  "or EMAD_SOCKET", link->address.url);

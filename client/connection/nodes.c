@@ -35,13 +35,11 @@ int nodes_refuse(const struct emad_client *client, struct reason *reason)
 	if (client->directory)
 		return reason_set(
 			reason, STATUS_EARGUMENT,
-			"this needs a daemon: from a state directory you can export, list scores, and use posthoc "
-			"and tune");
+			"this needs a daemon: only export, scores, posthoc and tune can read a state directory");
 	return reason_set(
 		reason, STATUS_EARGUMENT,
-		"this takes one daemon, not a list, so that it never acts on a single shard by mistake: name each "
-		"daemon in turn. A list is for export, watch, get, diff, scores and publish; posthoc and tune "
-		"take --from");
+		"this takes one daemon, not a list: run it once for each daemon. Only export, watch, get, diff, "
+		"scores and publish accept a list; posthoc and tune take --from");
 }
 
 int node_failure(const struct emad_client *node, int code, const struct reason *cause, struct reason *reason)

@@ -108,6 +108,6 @@ int route_source_check(struct emad_client *client, const struct request *request
 		return 0;
 	return reason_set(
 		reason, STATUS_EAWAY,
-		"the daemon of the job that trained '%s' has gone, and there is no checkpoint: start that job again",
+		"the daemon of the job that trained '%s' has exited without a checkpoint: start that job again",
 		source.model);
 }

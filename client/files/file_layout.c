@@ -44,8 +44,8 @@ static int tensors_order(struct file_layout *layout, const struct safetensors *i
 		if (__builtin_mul_overflow(tensor->element_count, dtype_bytes(tensor->dtype), &tensor->bytes) ||
 		    __builtin_add_overflow(total, tensor->bytes, &total) || total > INT64_MAX / 2)
 			return reason_set(reason, STATUS_ELIMIT,
-			                  "with tensor '%.*s' as %s the file has more than the %" PRId64
-			                  " bytes that can be addressed",
+			                  "the file would be too large: tensor '%.*s' as %s takes it over the limit "
+			                  "of %" PRId64 " bytes",
 			                  sentence_name_bytes(entry->name), entry->name, dtype_name(tensor->dtype),
 			                  INT64_MAX / 2);
 	}
@@ -77,7 +77,9 @@ static int header_prepare(struct file_layout *layout, const struct safetensors *
 	bytes = safetensors_header_need(&header);
 	bytes = (bytes + IMAGE_PAGE_BYTES - 1) / IMAGE_PAGE_BYTES * IMAGE_PAGE_BYTES;
 	if (bytes - SAFETENSORS_SIZE_BYTES > SAFETENSORS_HEADER_BYTES_MAX)
-		code = reason_set(reason, STATUS_ELIMIT, "the header has %" PRIu64 " bytes%s%s, at most %d are allowed", bytes,
+		code = reason_set(reason, STATUS_ELIMIT,
+		                  "the safetensors header is too large: %" PRIu64 " bytes%s%s, at most %d are allowed",
+		                  bytes,
 		                  dtype == RUNS_AS_KEPT ? "" : " as ", dtype == RUNS_AS_KEPT ? "" : dtype_name(dtype),
 		                  SAFETENSORS_HEADER_BYTES_MAX);
 	else

@@ -133,7 +133,8 @@ int input_file_read(struct input_file *file, uint64_t offset, void *bytes, size_
 			code = file_errno(file, "read it", reason);
 		} else if (got == 0) {
 			code = reason_set(reason, STATUS_ECORRUPT,
-			                  "%s: it was cut short at byte %" PRIu64 " while it was read", input_file_name(file->path),
+			                  "%s: the file was truncated at byte %" PRIu64 " while it was read",
+			                  input_file_name(file->path),
 			                  offset);
 		} else {
 			at += got;
@@ -185,8 +186,7 @@ int input_file_header(struct input_file *file, struct safetensors **ret_contents
 
 	if (file->file_bytes < sizeof(first))
 		return reason_set(reason, STATUS_ECORRUPT,
-		                  "%s: it has %" PRIu64
-		                  " bytes; a safetensors file begins with 8 for the size of its header",
+		                  "%s: it has only %" PRIu64 " bytes, which is too short for a safetensors file",
 		                  input_file_name(file->path), file->file_bytes);
 	code = input_file_read(file, 0, first, sizeof(first), reason);
 	if (code)

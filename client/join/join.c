@@ -205,8 +205,9 @@ static int boxes_locate(const struct planner *planner, const struct group *group
 		uint64_t shape[DIMENSION_COUNT_MAX];
 
 		if (entry->foreign)
-			return reason_set(reason, STATUS_ECORRUPT, "%s has a tensor of dtype %s, which no EMA has",
-					  shard, entry->foreign);
+			return reason_set(reason, STATUS_ECORRUPT,
+					  "%s has a tensor of dtype %s, which emad does not support", shard,
+					  entry->foreign);
 		entry_locate(planner, entry, &boxes[i], shape);
 		if (!is_same_type || memcmp(shape, ret_shape, sizeof(shape)) != 0)
 			return reason_set(reason, STATUS_EMANIFEST,
@@ -253,7 +254,8 @@ static int tensor_begin(struct planner *planner, const struct piece *first, cons
 	for (uint32_t d = 0; d < entry->dimension_count; d++)
 		overflows |= __builtin_mul_overflow(bytes, shape[d], &bytes);
 	if (overflows || bytes > INT64_MAX / 2 - join->data_bytes)
-		return reason_set(reason, STATUS_ELIMIT, "with tensor '%.*s' the model is too large to be addressed",
+		return reason_set(reason, STATUS_ELIMIT,
+				  "the model is too large: its size in bytes overflows at tensor '%.*s'",
 				  sentence_name_bytes(entry->name), entry->name);
 	name = strndup(entry->name, first->name_bytes);
 	if (!name)
@@ -295,7 +297,7 @@ static int tensor_add(struct planner *planner, const struct group *group, struct
 		code = reason_set(reason, STATUS_EMANIFEST, "a part of tensor '%.*s' is in none of the shards",
 				  sentence_name_bytes(row->name), row->name);
 	if (code == -E2BIG)
-		code = reason_set(reason, STATUS_ELIMIT, "the shards of tensor '%.*s' overlap in too many ways",
+		code = reason_set(reason, STATUS_ELIMIT, "cannot join tensor '%.*s': too many of its shards overlap",
 				  sentence_name_bytes(row->name), row->name);
 	if (code == 0)
 		code = boxes_add(planner, group, boxes, is_needed);

@@ -53,7 +53,8 @@ int shard_init(struct shard *shard, const char *name, const struct safetensors *
 	const bool is_index_valid = index < count && count <= node_count;
 
 	if (!is_node_valid || !is_index_valid)
-		return reason_set(reason, STATUS_ECORRUPT, "%s: its attribute emad.nodes is invalid", name);
+		return reason_set(reason, STATUS_ECORRUPT,
+				  "%s is damaged: its sharding metadata (emad.nodes) is invalid", name);
 	shard->name = name;
 	shard->contents = contents;
 	shard->mark = (struct shard_mark){
@@ -101,7 +102,7 @@ int shards_mismatch(const struct shard *one, const struct shard *other, struct r
 		return reason_set(reason, STATUS_EMANIFEST, "%s has a shard of a different run than %s", other->name,
 				  one->name);
 	return reason_set(reason, STATUS_EMANIFEST,
-			  "%s has a shard of a different launch than %s: two jobs have continued this run separately",
+			  "the shards in %s and %s cannot be joined: two jobs have continued this run separately",
 			  other->name, one->name);
 }
 
@@ -198,8 +199,8 @@ static void marks_warn(const struct shard *shards, uint32_t count, struct warnin
 	if (first->node_count > 1 && !first->has_launch)
 		warnings_add(
 			warnings,
-			"an earlier release has stored this version without the id of its launch, so shards of two "
-			"jobs that have continued the same checkpoint may not be told apart");
+			"cannot verify that all shards come from the same job, because an earlier release wrote them. "
+			"This matters only if two jobs have resumed the same checkpoint");
 	if (first->node > 0)
 		warnings_add(warnings,
 			     "node 0 is missing, so its shard and the buffers are read from its replica, node %" PRIu32,

@@ -103,7 +103,8 @@ static int values_await(struct background *background, struct background_push *b
 	}
 	if (is_good)
 		return 0;
-	return reason_set(reason, STATUS_EREFUSED, "step %" PRIu64 " was skipped: its values were changed before emad_fence had returned",
+	return reason_set(reason, STATUS_EREFUSED,
+	                  "step %" PRIu64 " was skipped: the weights were changed before emad_fence had returned",
 	                  push->step);
 }
 

@@ -57,7 +57,8 @@ int emad_weigh(struct emad_trainer *trainer, double weight)
 	int code = trainer_check(trainer, &reason);
 
 	if (code == 0 && (!(weight > 0) || !isfinite(weight)))
-		code = reason_set(&reason, STATUS_EARGUMENT, "a weight is a finite number above 0, not %g", weight);
+		code = reason_set(&reason, STATUS_EARGUMENT,
+		                  "an update's weight must be a finite number above 0, not %g", weight);
 	if (code == 0 && !trainer->enclosure)
 		code = enclosure_create(&nothing, &trainer->enclosure);
 	if (code == 0)

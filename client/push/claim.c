@@ -142,7 +142,8 @@ static int claim_register(struct registration *registration, int64_t deadline_ms
 	code = client_answer_code(&answer, reason);
 	registration->mismatch = code && reason ? mismatch_of(&answer.reply, reason->text) : NULL;
 	if (code == 0 && !(answer.reply.present & REPLY_HAS(epoch)))
-		code = reason_set(reason, STATUS_EPROTOCOL, "the daemon's answer to register has no epoch");
+		code = reason_set(reason, STATUS_EPROTOCOL,
+		                  "invalid reply from the daemon: the registration has no epoch");
 	if (code == 0)
 		registered(registration, &answer.reply);
 	client_answer_finish(&answer);
@@ -161,7 +162,8 @@ static int attach_ask(struct emad_client *client, int connection, const struct r
 		return code;
 	code = client_answer_code(ret_answer, reason);
 	if (code == 0 && ret_answer->fd < 0)
-		code = reason_set(reason, STATUS_EPROTOCOL, "the daemon's answer to attach brings no file descriptor");
+		code = reason_set(reason, STATUS_EPROTOCOL,
+		                  "invalid reply from the daemon: it sent no file descriptor for the shared memory");
 	if (code)
 		client_answer_finish(ret_answer);
 	return code;
@@ -276,8 +278,8 @@ int claim_keep(struct registration *registration, int64_t deadline_ms, struct re
 
 	if (registration->claim == FENCED)
 		return reason_set(reason, STATUS_EFENCED,
-		                  "a newer registration of model '%s' rank %u has taken over from epoch %" PRIu64
-		                  ": this trainer can no longer push",
+		                  "another trainer has taken over model '%s' rank %u, so this one (registration "
+		                  "%" PRIu64 ") can no longer push: give each job its own name",
 		                  registration->model, registration->rank, registration->epoch);
 	if (claim_stands(registration))
 		return 0;
@@ -364,8 +366,10 @@ int claim_reserve(struct registration *registration, int64_t until_ms, uint32_t 
 	code = claim_heed(registration, client_answer_code(&answer, reason));
 	stage = answer.reply.stage;
 	if (code == 0 && (!(answer.reply.present & REPLY_HAS(stage)) || stage >= STAGE_COUNT_MAX))
-		code = reason_set(reason, STATUS_EPROTOCOL, "the daemon offers stage %" PRIu64 ", and a rank has at most %d", stage,
-		                  STAGE_COUNT_MAX);
+		code = reason_set(reason, STATUS_EPROTOCOL,
+		                  "invalid reply from the daemon: it offers staging buffer %" PRIu64 ", but a rank "
+		                  "has at most %d",
+		                  stage, STAGE_COUNT_MAX);
 	client_answer_finish(&answer);
 	if (code == STATUS_ETIMEOUT || code == STATUS_EBUSY)
 		return STATUS_EBUSY;

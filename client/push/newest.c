@@ -55,7 +55,8 @@ static int answer_read(const struct push *push, const struct client_answer *answ
 	int code = client_answer_code(answer, reason);
 
 	if (code == 0 && !outcome_parse(answer->reply.outcome, &outcome))
-		code = reason_set(reason, STATUS_EPROTOCOL, "the daemon's answer to push has no known outcome");
+		code = reason_set(reason, STATUS_EPROTOCOL,
+		                  "invalid reply from the daemon: the push has an unknown outcome");
 	if (code == STATUS_EVERSION && push->enclosure && push->enclosure->weight > 0)
 		code = reason_set(reason, STATUS_EVERSION,
 		                  "step %" PRIu64 " has a weight of %g, but this daemon is too old for weights: upgrade it to this "
@@ -188,9 +189,10 @@ static void loss_note(struct emad_trainer *trainer, uint64_t accepted_step)
 		/* The trainer remembers no earlier steps, so it assumes that they were evenly spaced. */
 		if (newest->earlier_gap > 0 && newest->earlier_step > registration->last_step)
 			info_forgotten(&trainer->info, (newest->earlier_step - registration->last_step) / newest->earlier_gap);
-		info_report(&trainer->info, "; lost with the daemon's memory: the updates after "
-		            "step %" PRIu64 ", up to step %" PRIu64 "; the next one counts for "
-		            "them", registration->last_step, newest->earlier_step);
+		info_report(&trainer->info,
+		            "; the daemon lost the updates after step %" PRIu64 ", up to step %" PRIu64 "; the next "
+		            "update's decay makes up for them",
+		            registration->last_step, newest->earlier_step);
 	}
 	newest->has_earlier = registration->resumed;
 	newest->earlier_step = registration->last_step;
@@ -229,7 +231,8 @@ static int claim_compare(struct emad_trainer *trainer, struct reason *reason)
 	if (stages_take_newest(stages, &push->stage) && is_due)
 		push->state = PUSH_FILLED;
 	else if (push->state == PUSH_FILLED)
-		return reason_set(reason, STATUS_EPROTOCOL, "the daemon has made other stages, and none of them is free");
+		return reason_set(reason, STATUS_EPROTOCOL,
+		                  "no staging buffer is free after the daemon's restart: try again");
 	else
 		drop(trainer);
 	if (is_new) {

@@ -27,8 +27,8 @@ static int stages_map(const struct stages *stages, uint64_t stage_bytes, struct 
 	void *bytes = mremap(map->bytes, 0, map->segment_bytes, MREMAP_MAYMOVE);
 
 	if (bytes == MAP_FAILED)
-		return reason_set(reason, -errno, "cannot map %" PRIu64 " bytes of stages again: %s", map->segment_bytes,
-		                  strerrordesc_np(errno));
+		return reason_set(reason, -errno, "cannot remap %" PRIu64 " bytes of staging buffers: %s",
+		                  map->segment_bytes, strerrordesc_np(errno));
 	*ret_stages = (struct emad_stages){
 		.memory = (uint8_t *)bytes + LAYOUT_PAGE_BYTES,
 		.stride = map->stage_stride,
@@ -85,7 +85,9 @@ static int stage_take(struct emad_trainer *trainer, const struct emad_stages *gi
 	struct stages *stages = &trainer->registration.stages;
 	uint32_t stage;
 	int code = stages_take(stages, given->number, &stage)
-	                   ? 0 : reason_set(reason, STATUS_EBUSY, "every stage is taken, or still being averaged");
+	                   ? 0 : reason_set(reason, STATUS_EBUSY,
+	                                    "all staging buffers are in use: wait for the daemon to average an "
+	                                    "earlier push");
 
 	if (code && timeout_ms != 0 && stages_are_of(stages, given->number) && !stages_are_taken(stages)) {
 		code = stage_await(trainer, wait_deadline(client_timeout(trainer->client, timeout_ms)), &stage, reason);
@@ -93,7 +95,8 @@ static int stage_take(struct emad_trainer *trainer, const struct emad_stages *gi
 			stages_use(stages, stages->number, stage, STAGE_UNUSED);
 	}
 	if ((code == 0 || code == STATUS_EBUSY) && !stages_are_of(stages, given->number))
-		return reason_set(reason, STATUS_EREVOKED, "the daemon had lost the stages: map those that it has made since");
+		return reason_set(reason, STATUS_EREVOKED,
+		                  "the daemon has restarted with new staging buffers: map them again");
 	if (code == 0)
 		*ret_stage = stage;
 	return code;
@@ -121,9 +124,11 @@ static int taken_check(struct emad_trainer *trainer, const struct emad_stages *g
 	if (!given)
 		return reason_set(reason, STATUS_EARGUMENT, "stages is NULL");
 	if (!given->memory || stage >= given->count || given->stage_bytes != trainer->fill.stage_bytes)
-		return reason_set(reason, STATUS_EARGUMENT, "stage %u does not belong to this trainer", stage);
+		return reason_set(reason, STATUS_EARGUMENT, "staging buffer %u does not belong to this trainer", stage);
 	if (!stages_took(&trainer->registration.stages, given->number, stage))
-		return reason_set(reason, STATUS_EARGUMENT, "stage %u is not taken: the daemon may still be reading it", stage);
+		return reason_set(reason, STATUS_EARGUMENT,
+		                  "staging buffer %u was not taken by this trainer: take it before writing to it",
+		                  stage);
 	return 0;
 }
 

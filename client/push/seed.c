@@ -151,9 +151,11 @@ int emad_seed(struct emad_trainer *trainer, const struct emad_seed_options *opti
 	int code = trainer_check(trainer, &reason);
 
 	if (code == 0 && (!options || !options->profile))
-		code = reason_set(&reason, STATUS_EARGUMENT, "a seed needs options that name the profile");
+		code = reason_set(&reason, STATUS_EARGUMENT,
+		                  "loading EMA values needs options with the name of a profile");
 	if (code == 0 && options->dtype != EMAD_DTYPE_KEPT && options->dtype != EMAD_AS_F32 && options->dtype != EMAD_AS_F64)
-		code = reason_set(&reason, STATUS_EARGUMENT, "the dtype of a seed is EMAD_DTYPE_KEPT, EMAD_AS_F32 or EMAD_AS_F64");
+		code = reason_set(&reason, STATUS_EARGUMENT,
+		                  "the dtype of loaded EMA values must be EMAD_DTYPE_KEPT, EMAD_AS_F32 or EMAD_AS_F64");
 	if (code == 0)
 		code = push_data_check(trainer, data, &reason);
 	if (code == 0)

@@ -213,7 +213,7 @@ static int group_take(struct collector *collector, const struct group *group, st
 	if (collector->first_run == 0)
 		collector->first_run = group->anchor->mark.run;
 	if (!collector->run->nodes->head && collector->first_run != group->anchor->mark.run)
-		return stored_run_refuse(collector->run, "the snapshots are of several runs", reason);
+		return stored_run_refuse(collector->run, "the snapshots belong to different runs", reason);
 	return part_add(collector->parts, group, reason);
 }
 
@@ -281,7 +281,7 @@ static int snapshots_collect(struct collector *collector, struct reason *reason)
 	if (collector->left_out_count > 0)
 		warnings_add(
 			&parts->warnings,
-			"the snapshots of %" PRIu64 " steps are left out, because not all nodes have them: %s. Either "
+			"the snapshots of %" PRIu64 " steps are ignored, because not all nodes have them: %s. Either "
 			"that node has skipped them, or it has left the run and its directory is not in %s",
 			collector->left_out_count, collector->left_out_cause.text, input_file_name(run->directory));
 	return parts->count > before ? newest_warn(parts, reason) : 0;

@@ -202,12 +202,12 @@ static int newest_search(struct search *search, struct warnings *warnings, struc
 	while (code == STATUS_ENOVERSION && (step = step_before(run, step)) != NO_STEP)
 		code = step_search(search, step, &later);
 	if (code == STATUS_ENOVERSION) {
-		reason_set(&later, 0, "the nodes have no step in common; at step %" PRIu64 " %s", newest, cause.text);
+		reason_set(&later, 0, "the nodes have no step in common; at step %" PRIu64 ", %s", newest, cause.text);
 		return stored_run_refuse(run, later.text, reason);
 	}
 	if (code)
 		return reason_set(reason, code, "%s", later.text);
-	warnings_add(warnings, "this is step %" PRIu64 ", the newest that all nodes have: at step %" PRIu64 " %s", step,
+	warnings_add(warnings, "using step %" PRIu64 ", the newest that all nodes have: at step %" PRIu64 ", %s", step,
 		     newest, cause.text);
 	return fork_check(search, step, reason);
 }
@@ -220,14 +220,14 @@ static void run_warn(const struct stored_run *run, struct warnings *warnings)
 		if (node->role == ROLE_CURRENT)
 			is_closed &= node->head->manifest->is_closed;
 		if (node->damage && !node->head)
-			warnings_add(warnings, "a directory whose run is unknown is ignored: %s",
+			warnings_add(warnings, "ignoring a directory whose run cannot be identified: %s",
 				     node->damage_reason.text);
 	}
 	if (!is_closed)
 		warnings_add(
 			warnings,
-			"the run is still open: its job is running or was interrupted, and may have come further than "
-			"this checkpoint");
+			"the run is still open: its job is running or was interrupted, and may have trained past this "
+			"checkpoint");
 }
 
 /* ---- versions that are kept for their scores --------------------------------------------------------------------- */

@@ -33,16 +33,15 @@ static int part_check(const struct part *part, const char *model, double *ret_ex
 
 	if (!part->schedule || !part->has_step)
 		return reason_set(reason, STATUS_EPROFILE,
-		                  "%s: it does not record its schedule and step: use files that emad "
-		                  "has written", name);
+		                  "%s: its metadata has no schedule and step: use files that emad has written", name);
 	code = posthoc_exponent(part->schedule, ret_exponent, &inner);
 	if (code)
 		return reason_set(reason, code, "%s: %s", name, inner.text);
 	if (part->step == 0)
-		return reason_set(reason, STATUS_EPROFILE, "%s: it is of step 0, where nothing has been averaged",
+		return reason_set(reason, STATUS_EPROFILE, "%s: it is from step 0, before any update: omit it",
 		                  name);
 	if (model && (!part->model || strcmp(part->model, model) != 0))
-		return reason_set(reason, STATUS_EPROFILE, "%s: it is of model '%.200s', not '%.200s'", name,
+		return reason_set(reason, STATUS_EPROFILE, "%s: it belongs to model '%.200s', not '%.200s'", name,
 		                  part->model ? part->model : "", model);
 	return 0;
 }
@@ -73,8 +72,8 @@ static int path_add(struct parts *parts, const char *path, const char *model, st
 	parts_filter(parts, before, part_is_usable, model);
 	if (parts->count == before)
 		return reason_set(reason, -ENOENT,
-		                  "%s: there is no snapshot of a profile of schedule power in it%s%.200s; the daemon "
-		                  "keeps them when the schedule says so: power:std=0.1,snapshot=1000",
+		                  "%s has no post-hoc snapshots%s%.200s: train with posthoc=1000, or with a profile "
+		                  "such as power:std=0.1,snapshot=1000",
 		                  input_file_name(path), model ? " of model " : "", model ? model : "");
 	return 0;
 }
@@ -102,8 +101,9 @@ static int parts_collect(struct parts *parts, const char *const *paths, size_t p
 		code = part_check(part, parts->items[0].model, &part->exponent, reason);
 		if (code == 0 && part->is_shard && part->shards.count == 0)
 			code = reason_set(reason, STATUS_EMANIFEST,
-			                  "%s has only one node's shard of the model: name the model and the parent of all "
-			                  "nodes' state directories, as with --from", input_file_name(part->path));
+			                  "%s has only one node's shard of the model: pass the model's name, and "
+			                  "--from with the parent of all nodes' state directories",
+			                  input_file_name(part->path));
 	}
 	if (code)
 		return code;
@@ -111,7 +111,7 @@ static int parts_collect(struct parts *parts, const char *const *paths, size_t p
 	for (uint32_t i = 1; i < parts->count; i++) {
 		if (part_compare(&parts->items[i - 1], &parts->items[i]) == 0)
 			return reason_set(reason, STATUS_EARGUMENT,
-			                  "%s and %s are both of std %g and step %" PRIu64 ": omit one",
+			                  "%s and %s both have std %g and step %" PRIu64 ": omit one",
 			                  input_file_name(parts->items[i - 1].path), input_file_name(parts->items[i].path),
 			                  posthoc_std(parts->items[i].exponent), parts->items[i].step);
 	}
@@ -219,7 +219,7 @@ static int options_check(const char *const *paths, size_t path_count, const stru
 
 	if (!paths || path_count == 0)
 		return reason_set(reason, STATUS_EARGUMENT,
-		                  "there are no files; name snapshots, or the directory that holds them");
+		                  "no files were given: pass snapshots, or the directory that holds them");
 	for (size_t i = 0; i < path_count; i++) {
 		if (!paths[i])
 			return reason_set(reason, STATUS_EARGUMENT, "path %zu is NULL", i + 1);

@@ -80,8 +80,8 @@ static int point_check(const struct posthoc_point *point, const char *what, stru
 		return reason_set(reason, STATUS_EARGUMENT, "%s has the exponent %g; it must be from 0 to %d", what,
 		                  point->exponent, POSTHOC_EXPONENT_MAX);
 	if (point->step == 0)
-		return reason_set(reason, STATUS_EARGUMENT,
-		                  "%s is of step 0, where nothing has been averaged; steps begin at 1", what);
+		return reason_set(reason, STATUS_EARGUMENT, "%s is from step 0, before any update; steps begin at 1",
+		                  what);
 	return 0;
 }
 
@@ -139,8 +139,7 @@ static int pieces_make(struct system *system, const struct posthoc_point *snapsh
 			continue;
 		if (pieces[before - 1].end == pieces[i].end)
 			return reason_set(reason, STATUS_EARGUMENT,
-			                  "snapshots %u and %u are both of exponent %g and step %" PRIu64
-			                  ": omit one",
+			                  "snapshots %u and %u both have exponent %g and step %" PRIu64 ": omit one",
 			                  pieces[before - 1].snapshot + 1, pieces[i].snapshot + 1,
 			                  (double)pieces[i].exponent, pieces[i].end);
 		pieces[i].begin = pieces[before - 1].end;
@@ -254,8 +253,8 @@ static int system_solve(struct system *system, const struct posthoc_point *targe
 		sum += snapshot_weight(system, &system->pieces[i], target->step);
 	if (!(sum > 0 && isfinite(sum)))
 		return reason_set(reason, STATUS_EARGUMENT,
-		                  "no sum of the %u snapshots comes near exponent %g at step %" PRIu64
-		                  ": give snapshots of nearer steps",
+		                  "the %u snapshots cannot reconstruct the requested EMA (exponent %g) at step "
+		                  "%" PRIu64 ": use snapshots closer to that step",
 		                  system->count, target->exponent, target->step);
 	memset(ret_coefficients, 0, count * sizeof(*ret_coefficients));
 	for (uint32_t i = 0; i < system->count; i++)

@@ -61,7 +61,8 @@ static int directory_open(struct joined_view *joined, const struct request *requ
 	code = stored_version_find(joined->client->directory, &wanted, &joined->stored, &joined->warnings, reason);
 	if (code == 0 && stored->step < request->min_step)
 		code = reason_set(reason, STATUS_ENOVERSION,
-				  "the newest checkpoint of '%s' is of step %" PRIu64 ", not of %" PRIu64 " or later",
+				  "the newest checkpoint of '%s' is at step %" PRIu64 ", but step %" PRIu64 " or "
+				  "later was requested",
 				  model, stored->step, request->min_step);
 	if (code)
 		return code;

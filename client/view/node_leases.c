@@ -168,8 +168,8 @@ static int steps_agree(struct agreement *agreement, int64_t deadline_ms, struct 
 		code = step_ask(agreement, spread.low, true, wait_left_ms(deadline_ms), reason);
 		if (code == 0 && is_agreed(agreement)) {
 			warnings_add(warnings,
-				     "this is step %" PRIu64 ", the newest that all nodes have: %s is at step %" PRIu64
-				     ", and %s lags or has refused a step",
+				     "using step %" PRIu64 ", the newest that all nodes have: %s is at step "
+				     "%" PRIu64 ", and %s lags or has refused a step",
 				     spread.low, ahead, spread.high, behind);
 			return 0;
 		}
@@ -177,9 +177,9 @@ static int steps_agree(struct agreement *agreement, int64_t deadline_ms, struct 
 			code = runs_check(agreement, &spread, reason);
 		if (code == 0 && wait_left_ms(deadline_ms) == 0)
 			code = reason_set(reason, STATUS_ETIMEOUT,
-					  "the daemons have no step in common: %s is at step %" PRIu64
-					  ", and %s at step %" PRIu64
-					  ". Their state directories may have an earlier one, which --from reads",
+					  "the daemons have no step in common: %s is at step %" PRIu64 ", and %s at "
+					  "step %" PRIu64 ". Use --from to look for an earlier one in their state "
+					  "directories",
 					  behind, spread.low, ahead, spread.high);
 		/* Training may be faster than these requests. Then all are asked for a step before it comes. */
 		if (code == 0)
@@ -213,8 +213,8 @@ static int shards_check(const struct shard *shards, uint32_t count, struct reaso
 		if (shard->mark.is_unfinished || (!matches && is_resuming))
 			return reason_set(
 				reason, STATUS_EREVOKED,
-				"the run is moving to another layout, which %s does not have yet, or no longer: "
-				"try again after its next update, with the daemons that it has now",
+				"the run is being resharded, and %s does not have a current shard: try again after "
+				"the next update, with the daemons of the job's current nodes",
 				shard->name);
 		if (!matches)
 			return shards_mismatch(shards, shard, reason);

@@ -123,7 +123,9 @@ static int elements_cut(struct partial_view *partial, const struct partial_view_
 		width = dtype_bytes(entry->dtype);
 		count = entry->bytes / width;
 		if (elements->first > count || elements->count > count - elements->first)
-			return reason_set(reason, STATUS_EARGUMENT, "%" PRIu64 " elements of '%s' from %" PRIu64 " on: it has %" PRIu64,
+			return reason_set(reason, STATUS_EARGUMENT,
+			                  "cannot read %" PRIu64 " elements of '%s' at offset %" PRIu64 ": it has "
+			                  "only %" PRIu64,
 			                  elements->count, entry->name, elements->first, count);
 		code = entry_cut(partial, index, elements->first * width, (elements->first + elements->count) * width);
 		if (code)

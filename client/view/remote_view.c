@@ -46,7 +46,7 @@ static int lease_answer(const struct reply *reply, struct reading *reading, stru
 	    reply->region_bytes > INT64_MAX || reply->header_bytes < SAFETENSORS_SIZE_BYTES ||
 	    reply->header_bytes > reply->region_bytes)
 		return reason_set(reason, STATUS_EPROTOCOL,
-		                  "the daemon's answer to lease lacks version, step, updates or bytes");
+		                  "invalid reply from the daemon: it lacks version, step, updates or bytes");
 	reading->facts = (struct emad_view_info){
 		.version = reply->version,
 		.step = reply->step,
@@ -129,7 +129,8 @@ static int part_ask(const struct reading *reading, const struct part *part, int6
 		return code;
 	code = client_answer_code(&answer, reason);
 	if (code == 0 && answer.body_bytes != part->wire_bytes)
-		code = reason_set(reason, STATUS_EPROTOCOL, "the daemon sends %zu bytes of an image, asked for were %" PRIu64,
+		code = reason_set(reason, STATUS_EPROTOCOL,
+		                  "invalid reply from the daemon: it sent %zu bytes of the EMA instead of %" PRIu64,
 		                  answer.body_bytes, part->wire_bytes);
 	if (code) {
 		client_answer_finish(&answer);
@@ -205,7 +206,7 @@ int remote_image_map(struct remote_image *image, uint64_t bytes, struct reason *
 	image->facts.image_bytes = bytes;
 	image->fd = memfd_create("emad:view", MFD_CLOEXEC);
 	if (image->fd < 0 || ftruncate(image->fd, (off_t)bytes) < 0)
-		return reason_set(reason, -errno, "no memory for an image of %" PRIu64 " bytes: %s", bytes,
+		return reason_set(reason, -errno, "cannot allocate %" PRIu64 " bytes to download the EMA: %s", bytes,
 		                  strerrordesc_np(errno));
 	map = mmap(prefault_place(bytes), bytes, PROT_READ | PROT_WRITE, MAP_SHARED, image->fd, 0);
 	if (map == MAP_FAILED)
@@ -315,8 +316,9 @@ static int header_parse(const struct reading *reading, const uint8_t *used, stru
 	if (code)
 		return code;
 	if (bytes < reading->header_bytes)
-		return reason_set(reason, STATUS_EPROTOCOL, "the daemon says that an image's header has %" PRIu64
-		                  " bytes, it has %" PRIu64, reading->header_bytes, bytes);
+		return reason_set(reason, STATUS_EPROTOCOL,
+		                  "invalid reply from the daemon: it announced a header of %" PRIu64 " bytes, but "
+		                  "sent %" PRIu64, reading->header_bytes, bytes);
 	header = malloc(bytes);
 	if (!header)
 		return -ENOMEM;
@@ -541,6 +543,7 @@ int range_check(const struct emad_range *range, uint64_t image_bytes, struct rea
 {
 	if (range->offset <= image_bytes && range->bytes <= image_bytes - range->offset)
 		return 0;
-	return reason_set(reason, STATUS_EARGUMENT, "%" PRIu64 " bytes from byte %" PRIu64 " on: the image has %" PRIu64,
+	return reason_set(reason, STATUS_EARGUMENT,
+	                  "cannot read %" PRIu64 " bytes at offset %" PRIu64 ": the EMA has only %" PRIu64,
 	                  range->bytes, range->offset, image_bytes);
 }

@@ -58,7 +58,7 @@ static int view_map(struct emad_view *view, const struct reply *reply, struct re
 	void *map;
 
 	if ((reply->present & needed) != needed || view->fd < 0)
-		return reason_set(reason, STATUS_EPROTOCOL, "the daemon's answer to view lacks %s",
+		return reason_set(reason, STATUS_EPROTOCOL, "cannot open the EMA: the daemon's reply lacks %s",
 		                  view->fd < 0 ? "a file descriptor" : "fence or region");
 	if (fstat(view->fd, &facts) < 0)
 		return reason_set(reason, -errno, "the slot: %s", strerrordesc_np(errno));
@@ -67,7 +67,8 @@ static int view_map(struct emad_view *view, const struct reply *reply, struct re
 	    reply->region_offset > slot_bytes || reply->region_bytes > slot_bytes - reply->region_offset ||
 	    reply->region_bytes < 8)
 		return reason_set(reason, STATUS_EPROTOCOL,
-		                  "the daemon names %" PRIu64 " bytes at %" PRIu64 " of a slot of %" PRIu64,
+		                  "invalid reply from the daemon: %" PRIu64 " bytes at offset %" PRIu64 " exceed its "
+		                  "shared memory of %" PRIu64 " bytes",
 		                  reply->region_bytes, reply->region_offset, slot_bytes);
 	view->region_offset = reply->region_offset;
 	view->region_bytes = reply->region_bytes;
@@ -152,7 +153,8 @@ static int file_take(struct emad_view *view, struct emad_client *client, const s
 	if (view->fd < 0 || fstat(view->fd, &facts) < 0 || reply->region_bytes < SAFETENSORS_SIZE_BYTES ||
 	    (uint64_t)facts.st_size != reply->region_bytes)
 		return reason_set(reason, STATUS_EPROTOCOL,
-				  "the daemon's answer to view lacks a file of %" PRIu64 " bytes", reply->region_bytes);
+				  "cannot open the EMA: the daemon did not send the expected file of %" PRIu64 " bytes",
+				  reply->region_bytes);
 	attach_close(view->connection);
 	view->connection = -1;
 	code = text_equal(reply->source, "disk") ? file_map(view, reply->region_bytes, reason)

@@ -43,7 +43,7 @@ static int view_entry(struct emad_view *view, uint64_t index, const struct safet
 	if (code)
 		return code;
 	if (index >= view->tensors->entry_count)
-		return reason_set(reason, -ENOENT, "tensor %" PRIu64 " of %u: they count from 0", index,
+		return reason_set(reason, -ENOENT, "tensor index %" PRIu64 " is out of range for %u tensors", index,
 		                  view->tensors->entry_count);
 	*ret_entry = &view->tensors->entries[index];
 	return 0;
@@ -168,12 +168,14 @@ static int view_read(struct emad_view *view, const struct safetensors_entry *ent
 	uint64_t bytes;
 
 	if (view->served && served && served != view->served)
-		return reason_set(reason, STATUS_EARGUMENT, "this view was opened as %s, and is asked for %s: open another one",
+		return reason_set(reason, STATUS_EARGUMENT,
+		                  "this view was opened as %s, and cannot be read as %s: open another view with that "
+		                  "dtype",
 		                  dtype_name(output_dtype_kept(view->served, DTYPE_F32)), dtype_name(output_dtype_kept(served, DTYPE_F32)));
 	if (__builtin_mul_overflow(count, dtype_bytes(dtype), &bytes) || bytes > buffer_bytes)
 		return reason_set(reason, STATUS_EARGUMENT,
-		                  "tensor '%.*s' has %" PRIu64 " elements of %" PRIu64
-		                  " bytes as %s, the buffer only %" PRIu64 " bytes in all",
+		                  "the buffer is too small for tensor '%.*s': it needs %" PRIu64 " elements of "
+		                  "%" PRIu64 " bytes as %s, but has only %" PRIu64 " bytes",
 		                  sentence_name_bytes(entry->name), entry->name, count, dtype_bytes(dtype),
 		                  dtype_name(dtype), buffer_bytes);
 	if (count > 0 && !buffer)

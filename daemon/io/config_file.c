@@ -94,7 +94,7 @@ static bool section_is_second(struct reading *reading, const char *name)
 	for (uint32_t i = 0; i < reading->section_count; i++) {
 		if (strcmp(reading->sections[i], name) != 0)
 			continue;
-		fault(reading, "[%.80s] comes for the second time, the first is in line %u: put them together", name,
+		fault(reading, "duplicate section [%.80s], first seen in line %u: merge them", name,
 		      reading->section_lines[i]);
 		return true;
 	}
@@ -145,7 +145,7 @@ static void section_begin(struct reading *reading, char *name)
 	if (section_is_second(reading, whole))
 		return;
 	if (pattern && !(reading->defaults = config_section(reading->config, pattern))) {
-		fault(reading, "[%.80s] is one section more than the %d that are allowed", whole, DEFAULTS_COUNT_MAX);
+		fault(reading, "too many sections at [%.80s]: at most %d are allowed", whole, DEFAULTS_COUNT_MAX);
 		return;
 	}
 	if (pattern && config_section_is_doubtful(reading->config, reading->defaults, &reason))
@@ -163,8 +163,8 @@ static void key_unknown(struct reading *reading, const char *name)
 	if (!key)
 		fault(reading, "%.60s is not a key; 'emad --default-config' lists all", name);
 	else if (!reading->section)
-		fault(reading, "%.60s stands before the first [section]; the nearest key is '%s' in [%s%s]", name, key->name,
-		      key->section, config_is_default(key) ? " PATTERN" : "");
+		fault(reading, "%.60s comes before the first [section]; the nearest key is '%s' in [%s%s]", name,
+		      key->name, key->section, config_is_default(key) ? " PATTERN" : "");
 	else
 		fault(reading, "[%s] %.60s is not a key; the nearest is '%s' in [%s%s]", reading->section, name, key->name,
 		      key->section, config_is_default(key) ? " PATTERN" : "");
@@ -206,7 +206,7 @@ static void key_take(struct reading *reading, const char *name, const char *valu
 	if (index < 0) {
 		key_unknown(reading, name);
 	} else if (reading->lines[index]) {
-		fault(reading, "[%s] %s comes for the second time, the first is in line %u", reading->section, name,
+		fault(reading, "duplicate key [%s] %s, first seen in line %u", reading->section, name,
 		      reading->lines[index]);
 	} else {
 		reading->lines[index] = reading->line;
@@ -249,7 +249,7 @@ static bool continues(const struct reading *reading, const char *text, size_t in
 
 static void line_wrong(struct reading *reading)
 {
-	fault(reading, "neither [section] nor key=value");
+	fault(reading, "expected [section] or key=value");
 	reading->last = LAST_WRONG;
 }
 
@@ -288,8 +288,9 @@ static void line_pass(struct reading *reading, const char *comment, size_t inden
 	struct reason why;
 
 	if (indent > reading->indent && *comment == ';' && config_has_parts(reading->last) && config_is_rule(comment + 1)) {
-		reason_set(&why, 0, "%s: '%.80s' was taken as a comment: write it after the ';' of the line before, or '#' before a "
-		           "comment",
+		reason_set(&why, 0,
+		           "%s: '%.80s' was taken as a comment: if it is a rule, move the ';' to the end of the "
+		           "previous line; start comments with '#'",
 		           config_keys[reading->last].name, comment);
 		doubt(reading, reading->section, &why);
 	}
@@ -308,7 +309,9 @@ static void line_go_on(struct reading *reading, char *text)
 	if (reading->last < 0)
 		return;
 	if (reading->passed >= 0) {
-		reason_set(&why, 0, "%s continues after a commented-out %s=, to which this line may belong: if so, put a '#' before it",
+		reason_set(&why, 0,
+		           "this indented line continues %s, but follows a commented-out %s=: if it belongs to that, "
+		           "comment it out too",
 		           config_keys[reading->last].name, config_keys[reading->passed].name);
 		doubt(reading, reading->section, &why);
 	}
@@ -381,7 +384,7 @@ static bool line_read(struct reading *reading)
 	reading->bytes += count;
 	reading->text[count <= LINE_BYTES_MAX ? count : LINE_BYTES_MAX + 1] = '\0';
 	if (reading->bytes > CONFIG_FILE_BYTES_MAX) {
-		fault(reading, "the file has more than the %d bytes that are allowed; from here on it was not read",
+		fault(reading, "the file has more than the %d bytes that are allowed; the rest is ignored",
 		      CONFIG_FILE_BYTES_MAX);
 		return false;
 	}

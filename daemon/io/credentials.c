@@ -11,6 +11,7 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
+#include "proto/util/shell_word.h"
 #include "proto/util/typed.h"
 
 enum { CREDENTIAL_BYTES_MAX = 1024 * 1024 };
@@ -22,11 +23,12 @@ static int file_check(const char *key, const char *path, int fd, bool is_secret,
 	if (fstat(fd, &facts) < 0)
 		return reason_set(reason, -errno, "%s=%s: %s", key, path, strerror(errno));
 	if (!S_ISREG(facts.st_mode) || facts.st_size > CREDENTIAL_BYTES_MAX)
-		return reason_set(reason, STATUS_EARGUMENT, "%s=%s is not a file of at most %d bytes", key, path,
-		                  CREDENTIAL_BYTES_MAX);
+		return reason_set(reason, STATUS_EARGUMENT, "%s=%s must be a regular file of at most %d bytes", key,
+		                  path, CREDENTIAL_BYTES_MAX);
 	if (is_secret && facts.st_mode & 07)
-		return reason_set(reason, STATUS_EARGUMENT, "%s=%s can be read or written by everybody (mode %04o): 'chmod o= %s'",
-		                  key, path, facts.st_mode & 07777u, path);
+		return reason_set(reason, STATUS_EARGUMENT,
+		                  "%s=%s can be read or written by everybody (mode %04o): run 'chmod o= %s'",
+		                  key, path, facts.st_mode & 07777u, shell_word(path).text);
 	return 0;
 }
 
@@ -45,7 +47,7 @@ static int file_read(const char *key, const char *path, int fd, char *text, stru
 	if (typed_is_utf16(text, used))
 		return reason_set(reason, STATUS_EARGUMENT, "%s=%s is in UTF-16: save it in UTF-8", key, path);
 	if (used == 0 || strlen(text) != used)
-		return reason_set(reason, STATUS_EARGUMENT, "%s=%s %s", key, path, used ? "is not a text" : "is empty");
+		return reason_set(reason, STATUS_EARGUMENT, "%s=%s %s", key, path, used ? "is not a text file" : "is empty");
 	return 0;
 }
 
@@ -56,8 +58,10 @@ int credential_read(const char *key, const char *name, bool is_secret, char **re
 	int fd, code;
 
 	if (name[0] != '/' && !directory)
-		return reason_set(reason, -ENOENT, "%s=%s is the name of a credential, and the service manager passed none: "
-		                  "write LoadCredential=%s:/PATH in the unit, or a path here", key, name, name);
+		return reason_set(reason, -ENOENT,
+		                  "%s=%s is not an absolute path, and systemd passed no credential of that name: "
+		                  "write LoadCredential=%s:/PATH in the unit, or use an absolute path",
+		                  key, name, name);
 	snprintf(path, sizeof path, "%s%s%s", name[0] == '/' ? "" : directory, name[0] == '/' ? "" : "/", name);
 	fd = open(path, O_RDONLY | O_CLOEXEC | O_NONBLOCK);
 	if (fd < 0)

@@ -50,9 +50,10 @@ bool descriptors_fit(const struct config *config, struct settings *settings, str
 	    !(is_set(config, "segments-max") && segments < segments_set))
 		return false;
 	(void)reason_set(reason, 0,
-	                 "%" PRIu64 " files may be open, and %" PRIu64 " are needed for segments-max=%" PRIu64 " and connections-max=%" PRIu64
-	                 ": there can be %" PRIu64 " segments, and %" PRIu64 " connections to each socket; raise LimitNOFILE= of the unit "
-	                 "(docker run --ulimit nofile=%" PRIu64 "; in a shell ulimit -Hn), or lower those two",
+	                 "the limit on open files is %" PRIu64 ", but %" PRIu64 " are needed for "
+	                 "segments-max=%" PRIu64 " and connections-max=%" PRIu64 ", which are reduced to %" PRIu64 " "
+	                 "and %" PRIu64 "; raise LimitNOFILE= of the unit (docker run --ulimit nofile=%" PRIu64 "; in "
+	                 "a shell ulimit -Hn), or lower those settings",
 	                 (uint64_t)limit.rlim_cur, needed, segments_set, connections_set, settings->segment_count_max, connections, needed);
 	return true;
 }

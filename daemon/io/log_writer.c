@@ -84,7 +84,7 @@ static void lost_write(void *context, struct work *work)
 
 	(void)work;
 	snprintf(text, sizeof text,
-		 "%" PRIu64 " messages before this one are lost: the reader of this log did not take them",
+		 "%" PRIu64 " log messages were dropped, because the log was not read fast enough",
 		 atomic_exchange(&log_writer->lost_count, 0));
 	log_writer->write(&event);
 }

@@ -53,8 +53,8 @@ static int directory_open(const char *path, struct runtime *runtime, struct reas
 	}
 	if (strlen(real) >= sizeof runtime->path) {
 		code = reason_set(reason, -ENAMETOOLONG,
-		                  "the runtime directory '%.120s' has %zu bytes in its path, and the sockets in it "
-		                  "need at most %zu: choose a shorter one",
+		                  "the path of the runtime directory '%.120s' is too long for sockets (%zu bytes, at "
+		                  "most %zu): choose a shorter one",
 		                  real, strlen(real), sizeof runtime->path - 1);
 		free(real);
 		return code;
@@ -112,7 +112,8 @@ int runtime_renew(struct runtime *runtime, struct reason *reason)
 		                  strerror(-code));
 	/* Another user may have made it first, to be taken for this daemon. */
 	if (facts.st_uid != runtime->uid && facts.st_uid != geteuid())
-		return reason_set(reason, -EACCES, "the runtime directory '%s' is gone, and uid %u has made another one in its place",
+		return reason_set(reason, -EACCES,
+		                  "the runtime directory '%s' was deleted, and recreated by another user (uid %u)",
 		                  runtime->path, (unsigned)facts.st_uid);
 	code = lock_file_take(&file, &fd, reason);
 	if (code)

@@ -29,8 +29,8 @@ static int mount_check(const struct state_directory *state, struct reason *reaso
 	if (filesystem_is_mounted(state->filesystem.mount_point))
 		return 0;
 	return reason_set(reason, -ENODEV,
-			  "'checkpoints' is gone, because '%.200s' is not mounted: mount it again, or create the state "
-			  "directory and restart the daemon to continue without it",
+			  "the directory 'checkpoints' is missing, because '%.200s' is not mounted: mount it again, "
+			  "or create the state directory and restart the daemon to continue without it",
 			  state->filesystem.mount_point);
 }
 

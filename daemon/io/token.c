@@ -34,8 +34,9 @@ int token_read(const char *path, char ret_token[WEB_TOKEN_BYTES_MAX + 1], struct
 	if (code)
 		return reason_set(reason, code, "http-token-file=%s cannot be read: %s", path, strerror(-code));
 	if (facts.st_mode & S_IROTH)
-		return reason_set(reason, STATUS_EARGUMENT, "http-token-file=%s: everybody may read it (mode %04o): "
-		                  "chmod o= it", path, facts.st_mode & 07777U);
+		return reason_set(reason, STATUS_EARGUMENT,
+		                  "http-token-file=%s: everybody may read it (mode %04o): restrict it with 'chmod o='",
+		                  path, facts.st_mode & 07777U);
 	if (typed_is_utf16(text, (size_t)count))
 		return reason_set(reason, STATUS_EARGUMENT, "http-token-file=%s is in UTF-16: save it in UTF-8", path);
 	token = typed_first_line(text);

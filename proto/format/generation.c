@@ -250,8 +250,7 @@ int generation_summary_read(const char *text, size_t text_bytes, struct generati
 
 	if (!generation_text_check(text, text_bytes))
 		return reason_set(reason, STATUS_ECORRUPT,
-		                  "its manifest.json is cut off or damaged: the checksum at its end is not that of the "
-		                  "bytes before");
+		                  "its manifest.json is truncated or damaged: its checksum does not match");
 	code = json_read_expect(&reader, '{', reason);
 	do {
 		if (!code)

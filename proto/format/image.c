@@ -106,8 +106,8 @@ static int tensors_place(struct image *image, const struct manifest *manifest, s
 		if (__builtin_mul_overflow(tensor->element_count, dtype_bytes(entry->dtype), &entry->bytes) ||
 		    __builtin_add_overflow(offset, entry->bytes, &offset) || offset > INT64_MAX / 2)
 			return reason_set(reason, STATUS_ELIMIT,
-			                  "with tensor '%.*s' the average has more than the %" PRId64
-			                  " bytes that can be addressed",
+			                  "the EMA is too large: tensor '%.*s' takes it over the limit of %" PRId64 " "
+			                  "bytes",
 			                  sentence_name_bytes(tensor->name), tensor->name, INT64_MAX / 2);
 		image->runs.bytes[entry->dtype] += entry->bytes;
 	}
@@ -127,8 +127,8 @@ static int header_prepare(struct image *image, const struct manifest *manifest, 
 	bytes = HEADER_SIZE_BYTES + whole.used;
 	if (metadata_capacity > HEADER_BYTES_MAX || bytes + metadata_capacity > HEADER_BYTES_MAX - IMAGE_PAGE_BYTES)
 		return reason_set(reason, STATUS_ELIMIT,
-		                  "the header of %u tensors has %" PRIu64
-		                  " bytes and room for %zu of metadata, at most %d are allowed",
+		                  "the safetensors header for %u tensors is too large: %" PRIu64 " bytes plus %zu for "
+		                  "metadata, at most %d are allowed",
 		                  image->tensor_count, bytes, metadata_capacity, HEADER_BYTES_MAX - IMAGE_PAGE_BYTES);
 	image->header = malloc(writer.used);
 	if (!image->header)
@@ -196,7 +196,8 @@ static int metadata_check(const struct image_metadata *metadata, size_t metadata
 
 		if (!utf8_check(pair->key, strlen(pair->key)) || !utf8_check(pair->value, pair->value_bytes) ||
 		    (pair->value_bytes > 0 && memchr(pair->value, '\0', pair->value_bytes)))
-			return reason_set(reason, STATUS_EARGUMENT, "metadata %zu is not UTF-8 without NUL", i);
+			return reason_set(reason, STATUS_EARGUMENT,
+			                  "metadata entry %zu must be UTF-8 without NUL characters", i);
 	}
 	return 0;
 }
@@ -213,7 +214,8 @@ int image_header_write(const struct image *image, uint8_t *region, const struct 
 		return code;
 	write_metadata(&writer, metadata, metadata_count);
 	if (writer.used > json_bytes)
-		return reason_set(reason, STATUS_ELIMIT, "the metadata have %zu bytes as JSON, there is room for %zu",
+		return reason_set(reason, STATUS_ELIMIT,
+		                  "the metadata is too large: %zu bytes as JSON, and the limit is %zu",
 		                  writer.used - image->header_fixed_bytes, room);
 	safetensors_write_size(region, json_bytes);
 	memcpy(region + HEADER_SIZE_BYTES, image->header, image->header_fixed_bytes);

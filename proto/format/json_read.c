@@ -402,7 +402,8 @@ int json_read_skip(struct json_read *reader, struct reason *reason)
 		const char end = json_read_take(reader, '[') ? ']' : json_read_take(reader, '{') ? '}' : '\0';
 
 		if (end && depth == DEPTH_MAX)
-			return reason_set(reason, STATUS_ECORRUPT, "more than %d arrays and objects in each other at byte %zu of the header",
+			return reason_set(reason, STATUS_ECORRUPT,
+			                  "the JSON is nested more than %d levels deep at byte %zu of the header",
 			                  DEPTH_MAX, json_read_offset(reader));
 		if (end)
 			ends[depth++] = end;

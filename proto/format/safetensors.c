@@ -93,7 +93,7 @@ int safetensors_header_bytes(const uint8_t first[8], uint64_t file_bytes, uint64
 	for (int i = SIZE_BYTES - 1; i >= 0; i--)
 		bytes = bytes << 8 | first[i];
 	if (bytes > HEADER_BYTES_MAX && other_kind(first))
-		return reason_set(reason, STATUS_ECORRUPT, "it is no safetensors file but %s", other_kind(first));
+		return reason_set(reason, STATUS_ECORRUPT, "it is not a safetensors file but %s", other_kind(first));
 	if (bytes > HEADER_BYTES_MAX)
 		return reason_set(reason, STATUS_ECORRUPT,
 		                  "the header claims %" PRIu64 " bytes, at most %d are allowed", bytes,
@@ -230,7 +230,7 @@ static int offsets_parse(struct json_read *reader, struct safetensors_entry *ent
 	if (code)
 		return code;
 	if (count != 2 || offsets[1] < offsets[0])
-		return reason_set(reason, STATUS_ECORRUPT, "tensor '%.*s': data_offsets are not a begin and an end",
+		return reason_set(reason, STATUS_ECORRUPT, "tensor '%.*s': data_offsets must be [begin, end]",
 		                  sentence_name_bytes(entry->name), entry->name);
 	entry->offset = offsets[0];
 	entry->bytes = offsets[1] - offsets[0];
@@ -377,7 +377,7 @@ static int header_parse(struct parser *parser, struct reason *reason)
 			return code;
 	}
 	if (!json_read_is_over(reader))
-		return reason_set(reason, STATUS_ECORRUPT, "byte %zu of the header, behind the JSON, is not white space",
+		return reason_set(reason, STATUS_ECORRUPT, "unexpected data after the JSON, at byte %zu of the header",
 		                  json_read_offset(reader));
 	return 0;
 }
@@ -423,7 +423,8 @@ static int parse(struct parser *parser, const uint8_t *bytes, uint64_t available
 		return code;
 	if (available < header_bytes && !parser->is_excerpt)
 		return reason_set(reason, STATUS_ECORRUPT,
-		                  "only %" PRIu64 " of the header's %" PRIu64 " bytes are there", available, header_bytes);
+		                  "the file is truncated: it has only %" PRIu64 " of the header's %" PRIu64 " bytes",
+		                  available, header_bytes);
 	parser->reader.begin = parser->reader.at = (const char *)bytes + SIZE_BYTES;
 	parser->reader.end = (const char *)bytes + (parser->is_excerpt ? available : header_bytes);
 	return contents_parse(parser, header_bytes, file_bytes, ret_safetensors, reason);

@@ -161,8 +161,8 @@ static int entries_place(struct safetensors *safetensors, bool is_excerpt, struc
 			                  entry->offset > at ? "there is a hole" : "tensors overlap");
 		if (at > data_bytes || entry->bytes > data_bytes - at)
 			return reason_set(reason, STATUS_ECORRUPT,
-			                  "tensor '%.*s' ends at byte %" PRIu64
-			                  " of the data, of which there are %" PRIu64,
+			                  "tensor '%.*s' ends at byte %" PRIu64 " of the data, but the data has "
+			                  "%" PRIu64 " bytes",
 			                  sentence_name_bytes(entry->name), entry->name, at + entry->bytes, data_bytes);
 		at += entry->bytes;
 		entry->offset += safetensors->data_offset;
@@ -171,7 +171,8 @@ static int entries_place(struct safetensors *safetensors, bool is_excerpt, struc
 		safetensors->file_bytes = safetensors->data_offset + at;
 	else if (at != data_bytes && !is_excerpt)
 		return reason_set(reason, STATUS_ECORRUPT,
-		                  "the tensors end at byte %" PRIu64 " of the data, of which there are %" PRIu64, at,
+		                  "the tensors end at byte %" PRIu64 " of the data, but the data has %" PRIu64 " bytes",
+		                  at,
 		                  data_bytes);
 	return 0;
 }

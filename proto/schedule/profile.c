@@ -179,7 +179,7 @@ static int pattern_parse(const char *text, size_t bytes, const struct place *pla
 	/* What no tensor's name can hold is a mistake, and would reach logs and JSON. */
 	if (tensor_name_check(text, bytes, NULL) != 0)
 		return reason_set(reason, STATUS_ESCHEDULE,
-				  "profile '%s', rule %u: the pattern is not UTF-8 without control characters",
+				  "profile '%s', rule %u: the pattern must be UTF-8 without control characters",
 				  place->profile, place->rule);
 	memcpy(rule->pattern, text, bytes);
 	rule->pattern[bytes] = '\0';
@@ -277,13 +277,13 @@ static int head_parse(const char *text, size_t bytes, struct profile *profile, s
 	int code;
 
 	if (bytes > 0 && is_schedule(text, bytes))
-		return reason_set(reason, equals ? STATUS_ENAME : STATUS_ESCHEDULE, "'%.*s' is a schedule, and a profile has a name as well: ema=%.*s",
+		return reason_set(reason, equals ? STATUS_ENAME : STATUS_ESCHEDULE,
+		                  "'%.*s' is a schedule without a profile name: write ema=%.*s",
 				  (int)bytes, text, (int)bytes, text);
 	if (!equals)
 		return reason_set(reason, STATUS_ESCHEDULE,
-				  "a profile is written name=schedule (for example ema=yolo:decay=0.9999), "
-				  "but there is no '=' in its %zu bytes",
-				  bytes);
+				  "a profile must be written as name=schedule (for example ema=yolo:decay=0.9999), "
+				  "but there is no '='");
 	name_bytes = (size_t)(equals - text);
 	schedule_bytes = bytes - name_bytes - 1;
 	piece_trim(&text, &name_bytes);
@@ -319,8 +319,8 @@ int profile_parse(const char *specification, size_t bytes, struct profile *ret_p
 	if (profile_format(&profile, canonical, sizeof(canonical)) != 0)
 		return reason_set(
 			reason, STATUS_ELIMIT,
-			"written out, profile '%s' with its %u rules has more than the %d bytes that are allowed; "
-			"shorten its patterns with *",
+			"profile '%s' with its %u rules is longer than the limit of %d bytes; shorten its patterns "
+			"with *",
 			profile.name, profile.rule_count, PROFILE_BYTES_MAX);
 	*ret_profile = profile;
 	return 0;
@@ -376,7 +376,7 @@ static bool rules_equal(const struct profile_rule *a, const struct profile_rule 
 	       strcmp(a->pattern, b->pattern) == 0;
 }
 
-static int rules_compare(const struct profile *here, const struct profile *model, uint32_t index, struct reason *reason)
+static int rules_compare(const struct profile *here, const struct profile *model, struct reason *reason)
 {
 	char ours[RULE_BYTES_MAX + 1], theirs[RULE_BYTES_MAX + 1];
 
@@ -385,28 +385,27 @@ static int rules_compare(const struct profile *here, const struct profile *model
 			continue;
 		rule_format(&here->rules[i], ours);
 		rule_format(&model->rules[i], theirs);
-		return reason_set(reason, STATUS_EPROFILE, "profile %u '%s': rule %u is %s here, %s in the stored run",
-				  index, here->name, i + 1, ours, theirs);
+		return reason_set(reason, STATUS_EPROFILE, "profile '%s': rule %u is %s here, %s in the stored run",
+				  here->name, i + 1, ours, theirs);
 	}
 	if (here->rule_count != model->rule_count)
-		return reason_set(reason, STATUS_EPROFILE, "profile %u '%s': %u rules here, %u in the stored run", index,
+		return reason_set(reason, STATUS_EPROFILE, "profile '%s' has %u rules here, %u in the stored run",
 				  here->name, here->rule_count, model->rule_count);
 	return 0;
 }
 
-static int profile_compare_one(const struct profile *here, const struct profile *model, uint32_t index,
-			       struct reason *reason)
+static int profile_compare_one(const struct profile *here, const struct profile *model, struct reason *reason)
 {
 	char ours[SCHEDULE_BYTES_MAX + 1] = "?", theirs[SCHEDULE_BYTES_MAX + 1] = "?";
 
 	if (strcmp(here->name, model->name) != 0)
-		return reason_set(reason, STATUS_EPROFILE, "profile %u: name '%s' here, '%s' in the stored run", index,
+		return reason_set(reason, STATUS_EPROFILE, "the profile is called '%s' here, '%s' in the stored run",
 				  here->name, model->name);
 	if (schedule_equal(&here->schedule, &model->schedule))
-		return rules_compare(here, model, index, reason);
+		return rules_compare(here, model, reason);
 	schedule_format(&here->schedule, ours, sizeof(ours));
 	schedule_format(&model->schedule, theirs, sizeof(theirs));
-	return reason_set(reason, STATUS_EPROFILE, "profile %u '%s': schedule %s here, %s in the stored run", index,
+	return reason_set(reason, STATUS_EPROFILE, "profile '%s' has the schedule %s here, %s in the stored run",
 			  here->name, ours, theirs);
 }
 
@@ -414,14 +413,14 @@ int profile_compare(const struct profile *here, uint32_t here_count, const struc
 		    struct reason *reason)
 {
 	for (uint32_t i = 0; i < here_count && i < model_count; i++) {
-		int code = profile_compare_one(&here[i], &model[i], i, reason);
+		int code = profile_compare_one(&here[i], &model[i], reason);
 
 		if (code)
 			return code;
 	}
 	if (here_count != model_count)
-		return reason_set(reason, STATUS_EPROFILE, "%u profiles here, %u in the stored run", here_count,
-				  model_count);
+		return reason_set(reason, STATUS_EPROFILE, "there are %u profiles here, %u in the stored run",
+				  here_count, model_count);
 	return 0;
 }
 

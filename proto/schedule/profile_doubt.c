@@ -30,7 +30,9 @@ static bool point_is_doubtful(const char *name, const char *specification, size_
 		snprintf(found, sizeof(found), "%.*s", (int)strcspn(equals + 1, ", "), equals + 1);
 		memmove(point, point + 1, strlen(point));
 		if (profile_parse(text, strlen(text), &unused, NULL) == 0) {
-			reason_set(ret_why, 0, "%s: the point in %s was not taken for one between thousands: write it without a point",
+			reason_set(ret_why, 0,
+			           "%s: the '.' in %s was read as a decimal point; if it is a thousands separator, "
+			           "remove it",
 			           name, found);
 			return true;
 		}
@@ -72,7 +74,9 @@ static bool rule_is_hidden(const struct profile *profile, uint32_t rule, struct 
 			reason_set(ret_why, 0, "%s: rule %u (%.40s) gets only integer tensors, because rule %u (%.40s) averages the "
 			           "others: put it first to apply it to all", profile->name, rule + 1, hidden->pattern, i + 1, before->pattern);
 		else
-			reason_set(ret_why, 0, "%s: rule %u (%.40s) is never used, because rule %u (%.40s) takes all its tensors: put it first",
+			reason_set(ret_why, 0,
+			           "%s: rule %u (%.40s) is never used, because rule %u (%.40s) matches all its "
+			           "tensors: put it first",
 			           profile->name, rule + 1, hidden->pattern, i + 1, before->pattern);
 		return true;
 	}
@@ -110,8 +114,10 @@ bool profile_has_expression(const char *specification, size_t bytes, struct reas
 
 		if (!found)
 			continue;
-		reason_set(ret_why, 0, "%s: rule %u (%.40s): '%c' was taken as a letter of the tensors' names: write * for any letters, ? for "
-		           "one, [a-z] for one of a set, and [!a-z] for others", profile.name, i + 1, pattern, *found);
+		reason_set(ret_why, 0,
+		           "%s: rule %u (%.40s): '%c' is matched literally, because patterns are globs, not regular "
+		           "expressions: use *, ?, [a-z] and [!a-z]",
+		           profile.name, i + 1, pattern, *found);
 		return true;
 	}
 	return false;

@@ -62,7 +62,7 @@ static int key_scale(const struct schedule *schedule, const struct schedule_key 
 	number_format(key->minimum, minimum);
 	number_format(key->maximum, maximum);
 	return reason_set(reason, STATUS_ESCHEDULE,
-			  "for this batch, %s=%s of schedule '%s' would have to be %s, which is outside [%s, %s]",
+			  "for this batch size, %s=%s of schedule '%s' would have to be %s, which is outside [%s, %s]",
 			  key->name, before, schedule->kind->name, after, minimum, maximum);
 }
 
@@ -86,7 +86,8 @@ int schedule_scale_batch(const struct schedule *schedule, double factor, struct 
 
 	if (!(factor > 0 && factor <= FACTOR_MAX))
 		return reason_set(reason, STATUS_EARGUMENT,
-				  "the batch cannot be %g times as large; give a factor above 0, at most %g", factor,
+				  "cannot scale the batch size by %g: the factor must be above 0 and at most %g",
+				  factor,
 				  FACTOR_MAX);
 	code = scalable_check(schedule, reason);
 	for (uint32_t i = 0; code == 0 && i < kind->key_count; i++)
@@ -118,7 +119,7 @@ int schedule_with_decay(const struct schedule *schedule, double decay, struct sc
 		i++;
 	if (i == kind->key_count)
 		return reason_set(reason, STATUS_ESCHEDULE,
-				  "schedule '%s' has no key 'decay' that could be another for some tensors",
+				  "average@DECAY cannot be used with schedule '%s', which has no key 'decay'",
 				  kind->name);
 	if (kind->debias_key >= 0 && schedule->values[kind->debias_key] != 0)
 		return reason_set(

@@ -26,10 +26,9 @@
 #define NOT_GIVEN (-1.0)
 
 /* Why a schedule cannot be scaled for another batch. */
-#define RISES_ALONE "its warm-up rises with the call number alone, and no key is its length"
+#define RISES_ALONE "its warm-up has a fixed length in updates"
 #define SAME_SHARE \
-	"its decay is a function of the call number alone, by which it reaches back over the same share of the run at " \
-	"any batch size: leave it as it is"
+	"it averages over the same fraction of the run at any batch size: leave it as it is"
 
 /* clang-format off */
 #define NUMBER(name, aliases, fallback, minimum, maximum, scale, text) \
@@ -64,7 +63,7 @@ static const struct schedule_kind KINDS[] = {
 	.form = FORM_LERP, .float_buffer = ENTRY_AVERAGE, .integer = ENTRY_COPY, .at = constant_at,
 	STARTS_AS_COPY, BUFFERS_FIXED, SCALES,
 	KEYS([CONSTANT_DECAY] = NUMBER("decay", "beta ema_decay smoothing", .9999, 0, 1, DECAY,
-	                               "weight of the old average")),
+	                               "weight of the old EMA")),
 },
 {
 	.name = "yolo",
@@ -85,7 +84,7 @@ static const struct schedule_kind KINDS[] = {
 	.source = "TensorFlow, tf.train.ExponentialMovingAverage; holds the variables it is given only",
 	.formula = "LERP decay; num_updates=1: LERP min(decay, (1+k)/(10+k)), k = n-1",
 	.form = FORM_SUB, .float_buffer = ENTRY_DROP, .integer = ENTRY_DROP, .at = tf_at,
-	STARTS_AS_COPY, BUFFERS_FIXED, SCALES_WHERE(TF_NUM_UPDATES, 0, RISES_ALONE "; with num_updates=0 it can be"),
+	STARTS_AS_COPY, BUFFERS_FIXED, SCALES_WHERE(TF_NUM_UPDATES, 0, RISES_ALONE "; it can be scaled with num_updates=0"),
 	KEYS([TF_DECAY] = NUMBER("decay", "ema_decay", .9999, 0, 1, DECAY, "largest decay"),
 	     [TF_NUM_UPDATES] = FLAG("num_updates", "use_num_updates", 0,
 	                             "1: as when the caller passes num_updates = n-1; 0: as when it passes none")),
@@ -97,7 +96,7 @@ static const struct schedule_kind KINDS[] = {
 	.formula = "LERP min(decay, (1+n)/(10+n)); use_num_updates=0: LERP decay",
 	.form = FORM_SUB, .float_buffer = ENTRY_DROP, .integer = ENTRY_DROP, .at = torch_ema_at,
 	STARTS_AS_COPY, BUFFERS_FIXED,
-	SCALES_WHERE(TORCH_EMA_USE_NUM_UPDATES, 0, RISES_ALONE "; with use_num_updates=0 it can be"),
+	SCALES_WHERE(TORCH_EMA_USE_NUM_UPDATES, 0, RISES_ALONE "; it can be scaled with use_num_updates=0"),
 	KEYS([TORCH_EMA_DECAY] = NUMBER("decay", "ema_decay", .995, 0, 1, DECAY, "largest decay"),
 	     [TORCH_EMA_USE_NUM_UPDATES] = FLAG("use_num_updates", "num_updates", 1, "1: warm up; 0: constant decay")),
 },
@@ -126,7 +125,7 @@ static const struct schedule_kind KINDS[] = {
 	.formula = "s = max(0, n-after-1); s = 0: COPY; v = (1+s)/(10+s), with warmup=1: 1-(1+s/gamma)^-power; "
 	           "LERP max(min(v, decay), min_decay)",
 	.form = FORM_SUB, .float_buffer = ENTRY_DROP, .integer = ENTRY_DROP, .at = diffusers_at, .zero_key = 1 + DIFFUSERS_EXACT,
-	STARTS_AS_COPY, BUFFERS_FIXED, SCALES_WHERE(WARMUP_WARMUP, 1, RISES_ALONE "; with warmup=1 it can be"),
+	STARTS_AS_COPY, BUFFERS_FIXED, SCALES_WHERE(WARMUP_WARMUP, 1, RISES_ALONE "; it can be scaled with warmup=1"),
 	KEYS([WARMUP_DECAY] = NUMBER("decay", "max_value", .9999, 0, 1, DECAY, "largest decay"),
 	     [WARMUP_MIN_DECAY] = NUMBER("min_decay", "min_value", 0, 0, 1, DECAY, "smallest decay"),
 	     [WARMUP_AFTER] = WHOLE("after", "update_after_step", 0, 0, LENGTH, "calls that only copy"),
@@ -160,7 +159,7 @@ static const struct schedule_kind KINDS[] = {
 	EACH(EP_EVERY, 1), .rounds_decay = true, STARTS_AS_COPY, BUFFERS_FIXED, SCALES,
 	KEYS([EP_DECAY] = NUMBER("decay", "beta", .9999, 0, 1, DECAY, "largest decay"),
 	     [EP_AFTER] = WHOLE("after", "update_after_step", 100, 0, LENGTH, "calls that only copy"),
-	     [EP_EVERY] = WHOLE("every", "update_every", 10, 1, NONE, "calls from one firing to the next"),
+	     [EP_EVERY] = WHOLE("every", "update_every", 10, 1, NONE, "calls between two EMA updates"),
 	     [EP_GAMMA] = NUMBER("gamma", "inv_gamma", 1, LENGTH_MIN, LENGTH_MAX, RAMP, "length of the warm-up"),
 	     [EP_POWER] = NUMBER("power", NULL, 2. / 3, 0, 1000, NONE, "steepness of the warm-up"),
 	     [EP_MIN] = NUMBER("min", "min_value min_decay", 0, 0, 1, DECAY, "smallest decay"),
@@ -175,8 +174,8 @@ static const struct schedule_kind KINDS[] = {
 	.form = FORM_FUSED, .float_buffer = ENTRY_AVERAGE, .integer = ENTRY_FREEZE, .at = ema_pytorch_karras_at,
 	EACH(KARRAS_EVERY, 1), STARTS_AS_COPY, BUFFERS_FIXED, SCALES_NOT(SAME_SHARE),
 	KEYS([KARRAS_SIGMA] = NUMBER("sigma", "sigma_rel", .05, STD_MIN, STD_MAX, NONE,
-	                             "relative width of the average"),
-	     [KARRAS_EVERY] = WHOLE("every", "update_every", 100, 1, NONE, "calls from one firing to the next"),
+	                             "relative width of the EMA"),
+	     [KARRAS_EVERY] = WHOLE("every", "update_every", 100, 1, NONE, "calls between two EMA updates"),
 	     [KARRAS_GAMMA] = ALTERNATIVE("gamma", NULL, 0, 1e6, NONE, "the exponent itself, instead of sigma")),
 },
 {
@@ -188,7 +187,7 @@ static const struct schedule_kind KINDS[] = {
 	.formula = "t the step, dt since the previous call; n = 1: COPY; LERP (1-dt/t)^(gamma+1), gamma from std",
 	.form = FORM_FUSED, .float_buffer = ENTRY_COPY, .integer = ENTRY_COPY, .uses_step = true, .at = power_at,
 	.spans_steps = true, STARTS_AS_COPY, BUFFERS_FIXED, SCALES,
-	KEYS([POWER_STD] = NUMBER("std", "sigma_rel", .05, STD_MIN, STD_MAX, NONE, "relative width of the average"),
+	KEYS([POWER_STD] = NUMBER("std", "sigma_rel", .05, STD_MIN, STD_MAX, NONE, "relative width of the EMA"),
 	     [POWER_GAMMA] = ALTERNATIVE("gamma", "exp", 0, 1e6, NONE, "the exponent itself, instead of std")),
 },
 {
@@ -215,7 +214,7 @@ static const struct schedule_kind KINDS[] = {
 	STARTS_AS_COPY, BUFFERS_FIXED, SCALES,
 	KEYS([HL_HALF_LIFE] = NUMBER("half_life", "halflife", 1000, LENGTH_MIN, LENGTH_MAX, LENGTH,
 	                             "half-life in steps"),
-	     [HL_INTERVAL] = WHOLE("interval", "update_interval", 1, 1, NONE, "steps from one firing to the next"),
+	     [HL_INTERVAL] = WHOLE("interval", "update_interval", 1, 1, NONE, "steps between two EMA updates"),
 	     [HL_START] = WHOLE("start", "ema_start", 0, 0, LENGTH, "first step that counts")),
 },
 {
@@ -228,10 +227,10 @@ static const struct schedule_kind KINDS[] = {
 	.form = FORM_LERP, .float_buffer = ENTRY_DROP, .integer = ENTRY_DROP, .uses_step = true, .at = torchtitan_at,
 	STARTS_AS_COPY, BUFFERS_FIXED, SCALES,
 	KEYS([TITAN_FRACTION] = NUMBER("fraction", "half_life_fraction", .05, LENGTH_MIN, LENGTH_MAX, NONE,
-	                               "half-life as a part of the firings so far"),
-	     [TITAN_START] = WHOLE("start", "start_step", 0, 0, LENGTH, "last step before the first firing"),
-	     [TITAN_EVERY] = WHOLE("every", "update_every_n_steps", 1, 1, NONE, "steps from one firing to the next"),
-	     [TITAN_BIAS] = WHOLE("bias", "step_bias", 0, -WHOLE_MAX, LENGTH, "added to the number of firings"),
+	                               "half-life as a fraction of the EMA updates so far"),
+	     [TITAN_START] = WHOLE("start", "start_step", 0, 0, LENGTH, "last step before the first EMA update"),
+	     [TITAN_EVERY] = WHOLE("every", "update_every_n_steps", 1, 1, NONE, "steps between two EMA updates"),
+	     [TITAN_BIAS] = WHOLE("bias", "step_bias", 0, -WHOLE_MAX, LENGTH, "added to the number of EMA updates"),
 	     [TITAN_DECAY] = ALTERNATIVE("decay", NULL, 0, 1, DECAY, "a constant decay, instead of fraction")),
 },
 {
@@ -241,7 +240,7 @@ static const struct schedule_kind KINDS[] = {
 	.formula = "fires when (n-1) % interval = 0; m = (n-1)/interval; m = 0: COPY; LERP m/(m+1)",
 	.form = FORM_DIVIDE, .float_buffer = ENTRY_COPY, .integer = ENTRY_COPY, .at = swa_at,
 	.spans_weight = true, .counts_fired = true, EACH(SWA_INTERVAL, 1), STARTS_AS_COPY, BUFFERS_BY(SWA_USE_BUFFERS, ENTRY_COPY), SCALES_NOT(SAME_SHARE),
-	KEYS([SWA_INTERVAL] = WHOLE("interval", NULL, 1, 1, NONE, "calls from one firing to the next"),
+	KEYS([SWA_INTERVAL] = WHOLE("interval", NULL, 1, 1, NONE, "calls between two EMA updates"),
 	     [SWA_USE_BUFFERS] = FLAG("use_buffers", NULL, 0, "1: average floating-point buffers too")),
 },
 {
@@ -252,7 +251,7 @@ static const struct schedule_kind KINDS[] = {
 	.formula = "n = 1: COPY; LERP decay",
 	.form = FORM_FUSED, .float_buffer = ENTRY_COPY, .integer = ENTRY_COPY, .at = averaged_model_at,
 	STARTS_AS_COPY, BUFFERS_BY(AVERAGED_MODEL_USE_BUFFERS, ENTRY_COPY), SCALES,
-	KEYS([AVERAGED_MODEL_DECAY] = NUMBER("decay", NULL, .999, 0, 1, DECAY, "weight of the old average"),
+	KEYS([AVERAGED_MODEL_DECAY] = NUMBER("decay", NULL, .999, 0, 1, DECAY, "weight of the old EMA"),
 	     [AVERAGED_MODEL_USE_BUFFERS] = FLAG("use_buffers", NULL, 0, "1: average floating-point buffers too")),
 },
 {
@@ -263,7 +262,7 @@ static const struct schedule_kind KINDS[] = {
 	.form = FORM_FUSED, .float_buffer = ENTRY_COPY, .integer = ENTRY_COPY, .at = mmengine_at,
 	EACH(MM_INTERVAL, 1), STARTS_AS_COPY, BUFFERS_BY(MM_UPDATE_BUFFERS, ENTRY_FIRST), SCALES,
 	KEYS([MM_MOMENTUM] = NUMBER("momentum", NULL, .0002, 0, 1, WEIGHT, "weight of the new value"),
-	     [MM_INTERVAL] = WHOLE("interval", NULL, 1, 1, NONE, "calls from one firing to the next"),
+	     [MM_INTERVAL] = WHOLE("interval", NULL, 1, 1, NONE, "calls between two EMA updates"),
 	     [MM_UPDATE_BUFFERS] = FLAG("update_buffers", NULL, 0,
 	                                "1: average floating-point buffers, keep integers as at the first call")),
 },
@@ -276,7 +275,7 @@ static const struct schedule_kind KINDS[] = {
 	.form = FORM_FUSED, .float_buffer = ENTRY_COPY, .integer = ENTRY_COPY, .at = mmengine_annealing_at,
 	EACH(MM_INTERVAL, 1), STARTS_AS_COPY, BUFFERS_BY(MM_UPDATE_BUFFERS, ENTRY_FIRST), SCALES,
 	KEYS([MM_MOMENTUM] = NUMBER("momentum", NULL, .0002, 0, 1, WEIGHT, "smallest weight of the new value"),
-	     [MM_INTERVAL] = WHOLE("interval", NULL, 1, 1, NONE, "calls from one firing to the next"),
+	     [MM_INTERVAL] = WHOLE("interval", NULL, 1, 1, NONE, "calls between two EMA updates"),
 	     [MM_UPDATE_BUFFERS] = FLAG("update_buffers", NULL, 0,
 	                                "1: average floating-point buffers, keep integers as at the first call"),
 	     [MM_GAMMA] = NUMBER("gamma", NULL, 100, LENGTH_MIN, LENGTH_MAX, NONE, "length of the warm-up in calls")),
@@ -291,7 +290,7 @@ static const struct schedule_kind KINDS[] = {
 	EACH(MM_INTERVAL, 1), STARTS_AS_COPY, BUFFERS_BY(MM_UPDATE_BUFFERS, ENTRY_FIRST), SCALES,
 	KEYS([MM_MOMENTUM] = NUMBER("momentum", NULL, .0002, 0, 1, WEIGHT,
 	                             "weight of the new value at the end of the warm-up"),
-	     [MM_INTERVAL] = WHOLE("interval", NULL, 1, 1, NONE, "calls from one firing to the next"),
+	     [MM_INTERVAL] = WHOLE("interval", NULL, 1, 1, NONE, "calls between two EMA updates"),
 	     [MM_UPDATE_BUFFERS] = FLAG("update_buffers", NULL, 0,
 	                                "1: average floating-point buffers, keep integers as at the first call"),
 	     [MM_GAMMA] = NUMBER("gamma", "total_iter", 2000, LENGTH_MIN, LENGTH_MAX, LENGTH,
@@ -305,7 +304,7 @@ static const struct schedule_kind KINDS[] = {
 	.formula = "n = 1: COPY; LERP momentum",
 	.form = FORM_MUL_ADD, .float_buffer = ENTRY_COPY, .integer = ENTRY_COPY, .at = keras_at,
 	STARTS_AS_COPY, BUFFERS_FIXED, SCALES,
-	KEYS([KERAS_MOMENTUM] = NUMBER("momentum", "ema_momentum decay", .99, 0, 1, DECAY, "weight of the old average")),
+	KEYS([KERAS_MOMENTUM] = NUMBER("momentum", "ema_momentum decay", .99, 0, 1, DECAY, "weight of the old EMA")),
 },
 {
 	.name = "lightning",
@@ -315,10 +314,11 @@ static const struct schedule_kind KINDS[] = {
 	.formula = "k = step-1; fires when k >= start and k % every = 0; first firing: COPY; LERP decay",
 	.form = FORM_MUL_ADD, .float_buffer = ENTRY_AVERAGE, .integer = ENTRY_COPY, .uses_step = true, .at = lightning_at,
 	STARTS_AS_COPY, BUFFERS_FIXED, SCALES,
-	KEYS([LIGHTNING_DECAY] = NUMBER("decay", NULL, .999, 0, 1, DECAY, "weight of the old average"),
+	KEYS([LIGHTNING_DECAY] = NUMBER("decay", NULL, .999, 0, 1, DECAY, "weight of the old EMA"),
 	     [LIGHTNING_EVERY] = WHOLE("every", "update_every_n_steps", 1, 1, NONE,
-	                               "steps from one firing to the next"),
-	     [LIGHTNING_START] = WHOLE("start", "update_starting_at_step", 0, 0, LENGTH, "first step that fires")),
+	                               "steps between two EMA updates"),
+	     [LIGHTNING_START] = WHOLE("start", "update_starting_at_step", 0, 0, LENGTH,
+	                               "first step that updates the EMA")),
 },
 {
 	.name = "fairseq",
@@ -327,9 +327,9 @@ static const struct schedule_kind KINDS[] = {
 	.formula = "fires when n % every = 0; n <= start: COPY; LERP decay",
 	.form = FORM_MUL_ADD, .float_buffer = ENTRY_AVERAGE, .integer = ENTRY_COPY, .at = fairseq_at,
 	EACH(FAIRSEQ_EVERY, 0), STARTS_AS_COPY, BUFFERS_FIXED, SCALES,
-	KEYS([FAIRSEQ_DECAY] = NUMBER("decay", "ema_decay", .9999, 0, 1, DECAY, "weight of the old average"),
+	KEYS([FAIRSEQ_DECAY] = NUMBER("decay", "ema_decay", .9999, 0, 1, DECAY, "weight of the old EMA"),
 	     [FAIRSEQ_START] = WHOLE("start", "ema_start_update", 0, 0, LENGTH, "calls that only copy"),
-	     [FAIRSEQ_EVERY] = WHOLE("every", "ema_update_freq", 1, 1, NONE, "calls from one firing to the next")),
+	     [FAIRSEQ_EVERY] = WHOLE("every", "ema_update_freq", 1, 1, NONE, "calls between two EMA updates")),
 },
 {
 	.name = "linear",
@@ -363,8 +363,8 @@ static const struct schedule_kind KINDS[] = {
 	.formula = "starts at zero: LERP decay; the average is divided by 1 - the product of all decays",
 	.form = FORM_MUL_ADD, .float_buffer = ENTRY_AVERAGE, .integer = ENTRY_COPY, .at = optax_at,
 	STARTS_AT_ZERO(OPTAX_DEBIAS), BUFFERS_FIXED, SCALES,
-	KEYS([OPTAX_DECAY] = NUMBER("decay", NULL, .999, 0, BELOW_ONE, DECAY, "weight of the old average"),
-	     [OPTAX_DEBIAS] = FLAG("debias", NULL, 1, "1: divide the start at zero out; 0: serve it as it is")),
+	KEYS([OPTAX_DECAY] = NUMBER("decay", NULL, .999, 0, BELOW_ONE, DECAY, "weight of the old EMA"),
+	     [OPTAX_DEBIAS] = FLAG("debias", NULL, 1, "1: correct the bias of the start at zero; 0: do not")),
 },
 {
 	.name = "paddle",
@@ -381,7 +381,7 @@ static const struct schedule_kind KINDS[] = {
 	KEYS([PADDLE_DECAY] = NUMBER("decay", "ema_decay", .9998, 0, 1, DECAY, "largest decay"),
 	     [PADDLE_MODE] = WORD("mode", "ema_decay_type", PADDLE_THRESHOLD, PADDLE_EXPONENTIAL,
 	                          "threshold exponential", "how the decay rises"),
-	     [PADDLE_DEBIAS] = FLAG("debias", NULL, 1, "1: divide the start at zero out; 0: serve it as it is")),
+	     [PADDLE_DEBIAS] = FLAG("debias", NULL, 1, "1: correct the bias of the start at zero; 0: do not")),
 },
 {
 	.name = "bema",
@@ -396,7 +396,7 @@ static const struct schedule_kind KINDS[] = {
 	           "corrected = running average + a^-bias_power*(weights-start)",
 	.form = FORM_MUL_FUSED, .float_buffer = ENTRY_FREEZE, .integer = ENTRY_FREEZE, .uses_step = true, .at = bema_at,
 	.part_key = 1 + BEMA_PART, .bias_at = bema_bias_at, STARTS_AS_COPY, BUFFERS_FIXED,
-	SCALES_NOT("write `multiplier` K times as large, `after` and `every` K times as small"),
+	SCALES_NOT("multiply `multiplier` by K, and divide `after` and `every` by K"),
 	KEYS([BEMA_POWER] = NUMBER("power", "ema_power", .5, 0, 1000, NONE, "how fast the weight of the new value falls"),
 	     [BEMA_BIAS_POWER] = NUMBER("bias_power", "eta_power", .2, 0, 1000, NONE,
 	                                "how fast the correction falls; 0: it stays"),
@@ -404,10 +404,10 @@ static const struct schedule_kind KINDS[] = {
 	     [BEMA_MULTIPLIER] = NUMBER("multiplier", "ema_gamma", 1, 0, LENGTH_MAX, NONE, "how much a step counts beside lag"),
 	     [BEMA_MIN] = NUMBER("min", "min_ema_multiplier", 0, 0, 1, NONE, "smallest weight of the new value"),
 	     [BEMA_AFTER] = WHOLE("after", "update_after", 0, 0, NONE, "the step whose weights are the start"),
-	     [BEMA_EVERY] = WHOLE("every", "update_freq", 400, 1, NONE, "steps from one firing to the next"),
+	     [BEMA_EVERY] = WHOLE("every", "update_freq", 400, 1, NONE, "steps between two EMA updates"),
 	     [BEMA_PART] = WORD("part", NULL, 0, PART_START - PART_CORRECTED, "corrected average start",
 	                        "which of its averages this is; set by the daemon"),
-	     [BEMA_DEVICE] = WORD("device", NULL, 0, 0, "cpu", "where the averages are: always in the host's memory")),
+	     [BEMA_DEVICE] = WORD("device", NULL, 0, 0, "cpu", "where the EMAs are: always in the host's memory")),
 },
 };
 /* clang-format on */

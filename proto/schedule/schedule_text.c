@@ -55,14 +55,14 @@ static const struct schedule_key COMMON_KEYS[COMMON_COUNT] = {
 		.maximum = PRECISION_MODEL,
 		.is_integer = true,
 		.words = "auto f32 f64 model",
-		.text = "type of the average; unless given, f64 for float64 tensors and f32 for all others; "
+		.text = "dtype of the EMA; unless given, f64 for float64 tensors and f32 for all others; "
 			"model: rounded like the weights",
 	},
 	[COMMON_BEGIN] = {
 		.name = "begin",
 		.maximum = WHOLE_MAX,
 		.is_integer = true,
-		.text = "the average follows the weights up to this step; the call after it is number 1",
+		.text = "the EMA copies the weights up to this step; the schedule starts counting after it",
 		.scale = SCALE_LENGTH,
 	},
 	[COMMON_CADENCE] = {
@@ -71,13 +71,13 @@ static const struct schedule_key COMMON_KEYS[COMMON_COUNT] = {
 		.minimum = 1,
 		.maximum = WHOLE_MAX,
 		.is_integer = true,
-		.text = "of this many calls one counts; the others leave the average as it is",
+		.text = "update the EMA only once in this many calls",
 	},
 	[COMMON_SNAPSHOT] = {
 		.name = "snapshot",
 		.maximum = WHOLE_MAX,
 		.is_integer = true,
-		.text = "keep the average on disk whenever its step passes a multiple of this; 0: never",
+		.text = "write a snapshot of the EMA to disk at this interval in steps; 0: never",
 	},
 	[COMMON_KEEP] = {
 		.name = "keep",
@@ -392,8 +392,8 @@ int schedule_check(const struct schedule *schedule, struct reason *reason)
 	if (strlen(text) <= SCHEDULE_BYTES_MAX)
 		return 0;
 	return reason_set(reason, STATUS_ESCHEDULE,
-			  "written out, the schedule '%s' has %zu bytes; the limit is %d: leave out a key, or give "
-			  "values of fewer digits",
+			  "the schedule '%s' is too long (%zu bytes; the limit is %d): leave out a key, or use fewer "
+			  "digits",
 			  schedule->kind->name, strlen(text), SCHEDULE_BYTES_MAX);
 }
 

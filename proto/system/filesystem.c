@@ -324,9 +324,10 @@ void filesystem_describe(const struct filesystem *filesystem, char *text, size_t
 	/* In the order of enum filesystem_lack. */
 	static const char *const phrases[] = {
 		"cannot synchronise directories, so a power cut may undo the newest checkpoint",
-		"cannot lock, so daemons of earlier releases are not kept out",
-		"has locks for one node only, so daemons of earlier releases on other nodes are not kept out",
-		"cannot exchange two directories, so that takes several renames",
+		"does not support locks, so a daemon of an earlier release could write to it at the same time",
+		"has locks for one node only, so a daemon of an earlier release on another node could write to it at "
+		"the same time",
+		"cannot exchange two directories atomically, so emad uses several renames",
 		"maps the owners of files",
 	};
 	size_t used = 0;

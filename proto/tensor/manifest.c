@@ -85,8 +85,7 @@ static int tensor_check(struct tensor *tensor, const char *name, size_t name_byt
 	code = shape_elements(tensor->extents, tensor->dimension_count, tensor->dtype, &tensor->element_count);
 	if (code)
 		return reason_set(reason, STATUS_EMANIFEST,
-		                  "tensor '%.*s': shape %s of %s has more bytes than the %" PRId64
-		                  " that can be addressed",
+		                  "tensor '%.*s' is too large: shape %s of %s exceeds %" PRId64 " bytes",
 		                  sentence_name_bytes(ret_name), ret_name,
 		                  sentence_shape(tensor->extents, tensor->dimension_count).text,
 		                  dtype_name(tensor->dtype), INT64_MAX);
@@ -103,7 +102,7 @@ int manifest_add_tensor(struct manifest *manifest, const char *name, size_t name
 	int code;
 
 	if (manifest->tensor_count >= TENSOR_COUNT_MAX)
-		return reason_set(reason, STATUS_ELIMIT, "more than %d tensors", TENSOR_COUNT_MAX);
+		return reason_set(reason, STATUS_ELIMIT, "the model has more than %d tensors", TENSOR_COUNT_MAX);
 	if (dimension_count > DIMENSION_COUNT_MAX)
 		return reason_set(reason, STATUS_ELIMIT, "tensor %u has %u dimensions, at most %d are allowed",
 		                  manifest->tensor_count, dimension_count, DIMENSION_COUNT_MAX);
@@ -151,15 +150,15 @@ static int piece_box(struct piece *piece, const struct tensor *tensor, const uin
 	for (uint32_t i = 0; i < tensor->dimension_count; i++) {
 		if (offsets[i] > tensor->extents[i] || extents[i] > tensor->extents[i] - offsets[i])
 			return reason_set(reason, STATUS_EMANIFEST,
-			                  "tensor '%.*s': a piece has offset %" PRIu64 " and extent %" PRIu64
-			                  " in dimension %u, where the tensor has %" PRIu64,
+			                  "tensor '%.*s': a shard with offset %" PRIu64 " and size %" PRIu64 " is out "
+			                  "of range for dimension %u of size %" PRIu64,
 			                  sentence_name_bytes(tensor->name), tensor->name, offsets[i], extents[i], i,
 			                  tensor->extents[i]);
 		piece->offsets[i] = offsets[i];
 		piece->extents[i] = extents[i];
 	}
 	if (shape_elements(piece->extents, tensor->dimension_count, tensor->dtype, &piece->element_count) != 0)
-		return reason_set(reason, STATUS_EMANIFEST, "tensor '%.*s': a piece has too many elements",
+		return reason_set(reason, STATUS_EMANIFEST, "tensor '%.*s': a shard has too many elements",
 		                  sentence_name_bytes(tensor->name), tensor->name);
 	return 0;
 }
@@ -175,9 +174,9 @@ int manifest_add_piece(struct manifest *manifest, const uint64_t *offsets, const
 	assert(manifest->tensor_count > 0);
 	assert(!offsets == !extents || tensor->dimension_count == 0);
 	if (manifest->piece_count >= PIECE_COUNT_MAX)
-		return reason_set(reason, STATUS_ELIMIT, "more than %d pieces", PIECE_COUNT_MAX);
+		return reason_set(reason, STATUS_ELIMIT, "the model has more than %d tensor shards", PIECE_COUNT_MAX);
 	if (last_piece_count(manifest) >= TENSOR_PIECE_COUNT_MAX)
-		return reason_set(reason, STATUS_ELIMIT, "tensor '%.*s' has more than %d pieces in one rank",
+		return reason_set(reason, STATUS_ELIMIT, "tensor '%.*s' has more than %d shards on one rank",
 		                  sentence_name_bytes(tensor->name), tensor->name, TENSOR_PIECE_COUNT_MAX);
 	pieces = array_grow(manifest->pieces, manifest->piece_count, &manifest->piece_capacity, sizeof(*pieces));
 	if (!pieces)
@@ -216,8 +215,8 @@ static int keys_build(struct manifest *manifest, struct reason *reason)
 	for (uint32_t i = 1; i < manifest->tensor_count; i++) {
 		if (key_compare(&keys[i - 1], &keys[i]) == 0)
 			return reason_set(reason, STATUS_EMANIFEST,
-			                  "tensors %u and %u have the same name '%.*s', from which the parts that wrappers add "
-			                  "(module, _orig_mod) are left out: rename one of them",
+			                  "tensors %u and %u have the same name '%.*s' once wrapper prefixes (module, "
+			                  "_orig_mod) are removed: rename one of them",
 			                  keys[i - 1].tensor < keys[i].tensor ? keys[i - 1].tensor : keys[i].tensor,
 			                  keys[i - 1].tensor < keys[i].tensor ? keys[i].tensor : keys[i - 1].tensor,
 			                  sentence_name_bytes(keys[i].name), keys[i].name);
@@ -242,8 +241,8 @@ static int stage_lay_out(struct manifest *manifest, struct reason *reason)
 		total += piece->element_count * dtype_bytes(dtype);
 		if (total > INT64_MAX)
 			return reason_set(reason, STATUS_EMANIFEST,
-			                  "the pieces up to tensor '%.*s' have %" PRIu64
-			                  " bytes, more than the %" PRId64 " that can be addressed",
+			                  "the model is too large: up to tensor '%.*s' it has %" PRIu64 " bytes, and "
+			                  "the limit is %" PRId64,
 			                  sentence_name_bytes(manifest->tensors[piece->tensor].name),
 			                  manifest->tensors[piece->tensor].name, total, INT64_MAX);
 	}
@@ -286,19 +285,18 @@ static int tensor_compare(const struct tensor *here, const struct tensor *model,
 	int name_bytes = sentence_name_bytes(name);
 
 	if (strcmp(here->name, model->name) != 0)
-		return reason_set(reason, STATUS_EMANIFEST, "tensor %u: name '%.*s' here, '%.*s' in the stored run", index,
-		                  name_bytes, name, sentence_name_bytes(model->name), model->name);
+		return reason_set(reason, STATUS_EMANIFEST, "tensor %u is called '%.*s' here, '%.*s' in the stored run",
+		                  index, name_bytes, name, sentence_name_bytes(model->name), model->name);
 	if (here->dtype != model->dtype)
-		return reason_set(reason, STATUS_EMANIFEST, "tensor %u '%.*s': dtype %s here, %s in the stored run", index,
+		return reason_set(reason, STATUS_EMANIFEST, "tensor '%.*s' has dtype %s here, %s in the stored run",
 		                  name_bytes, name, dtype_name(here->dtype), dtype_name(model->dtype));
 	if (here->dimension_count != model->dimension_count ||
 	    memcmp(here->extents, model->extents, sizeof(here->extents)) != 0)
-		return reason_set(reason, STATUS_EMANIFEST, "tensor %u '%.*s': shape %s here, %s in the stored run", index,
+		return reason_set(reason, STATUS_EMANIFEST, "tensor '%.*s' has shape %s here, %s in the stored run",
 		                  name_bytes, name, sentence_shape(here->extents, here->dimension_count).text,
 		                  sentence_shape(model->extents, model->dimension_count).text);
 	if (here->is_buffer != model->is_buffer)
-		return reason_set(reason, STATUS_EMANIFEST, "tensor %u '%.*s': a %s here, a %s in the stored run", index,
-		                  name_bytes, name, here->is_buffer ? "buffer" : "parameter",
+		return reason_set(reason, STATUS_EMANIFEST, "tensor '%.*s' is a %s here, a %s in the stored run", name_bytes, name, here->is_buffer ? "buffer" : "parameter",
 		                  model->is_buffer ? "buffer" : "parameter");
 	if (here->is_marked != model->is_marked)
 		return reason_set(reason, STATUS_EMANIFEST, "tensor %u '%.*s': marked %s", index, name_bytes, name,
@@ -319,8 +317,9 @@ int manifest_compare(const struct manifest *here, const struct manifest *model, 
 	}
 	if (longer->tensor_count == common)
 		return 0;
-	return reason_set(reason, STATUS_EMANIFEST, "tensor %u '%.*s' is only %s: %u tensors here, %u in the stored run",
-	                  common, sentence_name_bytes(longer->tensors[common].name), longer->tensors[common].name,
+	return reason_set(reason, STATUS_EMANIFEST,
+	                  "tensor '%.*s' exists only %s: there are %u tensors here, %u in the stored run",
+	                  sentence_name_bytes(longer->tensors[common].name), longer->tensors[common].name,
 	                  longer == here ? "here" : "in the stored run", here->tensor_count, model->tensor_count);
 }
 

@@ -169,7 +169,8 @@ static int tensor_unpack(struct manifest *manifest, const struct value *value, s
 	if (!value_text(value_item(value, 0), &name))
 		return reason_set(reason, STATUS_EPROTOCOL, "tensor %zu: its name is not a text", tensor);
 	if (!value_u64(value_item(value, 1), &dtype) || dtype >= DTYPE_COUNT)
-		return reason_set(reason, STATUS_EPROTOCOL, "tensor %zu: its dtype is not one of 0..%d", tensor,
+		return reason_set(reason, STATUS_EPROTOCOL,
+		                  "invalid request: tensor %zu has an unknown dtype code (expected 0 to %d)", tensor,
 		                  DTYPE_COUNT - 1);
 	if (!value_u64(value_item(value, 2), &flags) || flags > FLAGS_ALL)
 		return reason_set(reason, STATUS_EPROTOCOL, "tensor %zu: its flags are not one of 0..%d", tensor,
@@ -199,7 +200,7 @@ int manifest_decode(const uint8_t *bytes, size_t count, struct manifest **ret_ma
 	if (code)
 		goto done;
 	if (!value_is_array(value)) {
-		code = reason_set(reason, STATUS_EPROTOCOL, "the list of tensors is not an array");
+		code = reason_set(reason, STATUS_EPROTOCOL, "invalid request: the list of tensors is not an array");
 		goto done;
 	}
 	if (value_count(value) > TENSOR_COUNT_MAX) {

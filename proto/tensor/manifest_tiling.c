@@ -121,7 +121,7 @@ static int overlap_report(const struct box *a, const struct box *b, const struct
 	const struct box *high = low == a ? b : a;
 
 	if (low->rank == high->rank)
-		return reason_set(reason, STATUS_EMANIFEST, "tensor '%.*s': rank %u holds some elements twice",
+		return reason_set(reason, STATUS_EMANIFEST, "tensor '%.*s': the shards of rank %u overlap",
 		                  sentence_name_bytes(tensor->name), tensor->name, low->rank);
 	return reason_set(
 		reason, STATUS_EMANIFEST,

@@ -81,6 +81,32 @@ static size_t character_bytes(const char *text, size_t left, bool is_model)
 	return !is_model ? 0 : c != '\0' && strchr(":, ", c) ? 1 : seen_character_bytes(text, left);
 }
 
+/* Whether a part is "", "." or "..". */
+static bool is_path_part(const char *part, size_t bytes)
+{
+	return bytes <= 2 && memcmp(part, "..", bytes) == 0;
+}
+
+/* Scripts often pass their output directory as the name, so this suggests the same name without the parts of a path. */
+static int path_refuse(const char *what, const char *name, size_t bytes, struct reason *reason)
+{
+	char better[MODEL_NAME_BYTES_MAX + 1];
+	size_t used = 0;
+
+	for (size_t begin = 0, end = 0; end <= bytes; end++) {
+		if (end < bytes && name[end] != '/')
+			continue;
+		if (!is_path_part(name + begin, end - begin)) {
+			memcpy(better + used, name + begin, end - begin);
+			used += end - begin;
+			better[used++] = '/';
+		}
+		begin = end + 1;
+	}
+	return reason_set(reason, STATUS_ENAME, "%s name '%s' is not allowed, because a name is not a path; try '%s'",
+	                  what, name_show(name, bytes).text, used > 0 ? name_show(better, used - 1).text : "ema");
+}
+
 /* One part, between slashes; name and name_bytes are the whole, for the sentence. */
 static int part_check(bool is_model, const char *part, size_t part_bytes, const char *name, size_t name_bytes,
                       struct reason *reason)
@@ -92,18 +118,16 @@ static int part_check(bool is_model, const char *part, size_t part_bytes, const 
 		bytes = character_bytes(part + i, part_bytes - i, is_model);
 		if (bytes == 0)
 			return reason_set(reason, STATUS_ENAME,
-			                  "%s name '%s': '%s' at offset %zu is not one of A-Z a-z 0-9 . _ @ + = -%s", what,
-			                  name_show(name, name_bytes).text, name_show(part + i, 1).text,
-			                  (size_t)(part - name) + i, is_model ? " : , a blank or a letter of another script" : "");
+			                  "%s name '%s': '%s' at offset %zu is not allowed; use A-Z a-z 0-9 . _ @ + = "
+			                  "-%s",
+			                  what, name_show(name, name_bytes).text, name_show(part + i, 1).text,
+			                  (size_t)(part - name) + i,
+			                  is_model ? " : , spaces or non-ASCII letters" : "");
 	}
-	if (part_bytes == 0)
-		return reason_set(reason, STATUS_ENAME, "%s name '%s' has an empty part (a '/' too many)", what,
-		                  name_show(name, name_bytes).text);
+	if (is_path_part(part, part_bytes))
+		return path_refuse(what, name, name_bytes, reason);
 	if (part[0] == ' ' || part[part_bytes - 1] == ' ')
-		return reason_set(reason, STATUS_ENAME, "%s name '%s' has a blank at an end of '%.*s'", what,
-		                  name_show(name, name_bytes).text, (int)part_bytes, part);
-	if (part[0] == '.' && (part_bytes == 1 || (part_bytes == 2 && part[1] == '.')))
-		return reason_set(reason, STATUS_ENAME, "%s name '%s' has a part '%.*s', which means a directory", what,
+		return reason_set(reason, STATUS_ENAME, "%s name '%s' has a leading or trailing space in '%.*s'", what,
 		                  name_show(name, name_bytes).text, (int)part_bytes, part);
 	return 0;
 }
@@ -124,7 +148,8 @@ int model_name_check(const char *name, size_t bytes, struct reason *reason)
 		begin = end + 1;
 	}
 	if (name[bytes - 1] == ':')
-		return reason_set(reason, STATUS_ENAME, "model name '%s' ends in a ':', behind which commands want a profile",
+		return reason_set(reason, STATUS_ENAME,
+		                  "model name '%s' must not end in ':', which separates MODEL:PROFILE",
 		                  name_show(name, bytes).text);
 	return 0;
 }
@@ -134,7 +159,8 @@ int profile_name_check(const char *name, size_t bytes, struct reason *reason)
 	int code = name_size_check("profile", name, bytes, PROFILE_NAME_BYTES_MAX, reason);
 
 	if (code == 0 && memchr(name, '=', bytes))
-		return reason_set(reason, STATUS_ENAME, "profile name '%s' has a '=', which divides name and schedule",
+		return reason_set(reason, STATUS_ENAME,
+		                  "profile name '%s' must not contain '=', which separates NAME=SCHEDULE",
 		                  name_show(name, bytes).text);
 	return code ? code : part_check(false, name, bytes, name, bytes, reason);
 }
@@ -162,7 +188,7 @@ int tensor_name_check(const char *name, size_t bytes, struct reason *reason)
 	}
 	if (bytes == strlen("__metadata__") && memcmp(name, "__metadata__", bytes) == 0)
 		return reason_set(reason, STATUS_ENAME,
-		                  "tensor name '__metadata__' is the safetensors format's own; rename the tensor");
+		                  "tensor name '__metadata__' is reserved by safetensors; rename the tensor");
 	return 0;
 }
 

@@ -161,7 +161,7 @@ bool quantity_is_ambiguous(const char *text)
 const char *quantity_hint(const char *text)
 {
 	if (quantity_is_ambiguous(text))
-		return " (it may be meant as thousands: write it without a point)";
+		return " (if the '.' is a thousands separator, remove it)";
 	for (const char *comma = strchr(text, ','); comma; comma = strchr(comma + 1, ',')) {
 		if (comma > text && number_is_digit(comma[-1]) && number_is_digit(comma[1]))
 			return " (numbers are written without commas: 0.9999, 10000)";

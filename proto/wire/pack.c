@@ -369,7 +369,7 @@ int unpack(struct unpacked *unpacked, const uint8_t *bytes, size_t count, const 
 	int result;
 
 	if (count == 0)
-		return reason_set(reason, STATUS_EPROTOCOL, "msgpack: no bytes at all");
+		return reason_set(reason, STATUS_EPROTOCOL, "msgpack: the message is empty");
 	msgpack_zone_clear(unpacked->zone);
 	read_init(&context);
 	result = read_execute(&context, (const char *)bytes, count, &offset);

@@ -20,7 +20,7 @@ def run(version):
         job = node.train("cancelled").advance(4).cancel()
         check((step := login.export("cancelled")) in (job.step, job.step + 1), f"cancelled: {job} exports {step}")
         again = login.train("cancelled", steps=1).wait()
-        check(again.values("resumed") == [step] and "gone silent" not in login.log(), f"requeued: {again}")
+        check(again.values("resumed") == [step] and "stopped responding" not in login.log(), f"requeued: {again}")
 
 
 for version in VERSIONS:

@@ -317,7 +317,7 @@ START_TEST(a_model_adapts_to_other_tensors)
 	OK(emad_trainer_info(trainer, &info));
 	ck_assert_int_eq(info.resumed, 1);
 	ck_assert_ptr_nonnull(strstr(info.report, "1 new ('neck.weight')"));
-	ck_assert_ptr_nonnull(strstr(info.report, "1 gone ('head.weight')"));
+	ck_assert_ptr_nonnull(strstr(info.report, "1 removed ('head.weight')"));
 	push(trainer, 3, 1);
 	ck_assert_double_eq(average("adapt", NULL, "body.weight"), 0.875);
 	ck_assert_double_eq(average("adapt", NULL, "neck.weight"), 1);

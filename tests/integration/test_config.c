@@ -251,9 +251,9 @@ START_TEST(everything_that_is_wrong_is_said_at_once)
 	conf_write("conf.d/1.conf", "[limits]\nstages=x\nstages=1\n");
 	for (int i = 0; i < 3; i++) {
 		ck_assert_int_eq(run(all[i]), 78);
-		snprintf(line, sizeof(line), "emad: %s:2: [limits] slots=1 is outside 2 to 16\n", path);
+		snprintf(line, sizeof(line), "emad: %s:2: [limits] slots=1 is outside the range 2 to 16\n", path);
 		expect_said(line);
-		snprintf(line, sizeof(line), "emad: %s:3: neither [section] nor key=value\n", path);
+		snprintf(line, sizeof(line), "emad: %s:3: expected [section] or key=value\n", path);
 		expect_said(line);
 		snprintf(line, sizeof(line), "emad: %s:4: [limit] is not a section; the nearest is [limits]\n", path);
 		expect_said(line);
@@ -261,7 +261,7 @@ START_TEST(everything_that_is_wrong_is_said_at_once)
 		expect_said(line);
 		snprintf(line, sizeof(line), "emad: %s.d/1.conf:2: [limits] stages=x: expected a whole number\n", path);
 		expect_said(line);
-		snprintf(line, sizeof(line), "emad: %s.d/1.conf:3: [limits] stages comes for the second time", path);
+		snprintf(line, sizeof(line), "emad: %s.d/1.conf:3: duplicate key [limits] stages", path);
 		expect_said(line);
 	}
 }
@@ -276,7 +276,7 @@ START_TEST(what_may_be_meant_otherwise_is_said_and_can_be_used)
 	snprintf(line, sizeof(line), "emad: %s:2: [access] read-users: 'bbo' after the ';' was taken as a comment", path);
 	ck_assert_int_eq(run(check), 0);
 	expect_said(line);
-	expect_said("can be used, but see above\n");
+	expect_said("valid, but see the warnings above\n");
 	ck_assert_ptr_null(strstr(said, "nothing is wrong"));
 	ck_assert_int_eq(run(print), 0);
 	expect_said("\"doubts\":[\"");
@@ -294,7 +294,7 @@ START_TEST(what_may_be_meant_otherwise_on_the_command_line_and_in_the_environmen
 	ck_assert_int_eq(unsetenv("RUNTIME_DIRECTORY"), 0);
 	expect_said("emad: the environment's RUNTIME_DIRECTORY: runtime-dir=/run/a:/run/b: ':' was taken as a character of the path");
 	expect_said("/~/ema: '~' was taken as a character of the path");
-	expect_said("emad: --http-listen is given several times, and the last one alone counts: 127.0.0.1:2 (write a list with commas)\n");
+	expect_said("emad: --http-listen is given several times, and only the last one is used: 127.0.0.1:2 (write a list with commas)\n");
 	ck_assert_ptr_null(strstr(said, "--slots is given"));
 }
 END_TEST
@@ -350,8 +350,8 @@ START_TEST(what_can_change_changes_and_the_rest_is_named)
 	harness_log_wait(&harness, "workers=1 (");
 	harness_log_wait(&harness, "takes effect at the next start; until then it stays '2'");
 	harness_log_wait(&harness, "socket-mode=0600 (");
-	harness_log_wait(&harness, "1 [model PATTERN] sections now, 0 before");
-	harness_log_wait(&harness, "the configuration was read again: 6 differences");
+	harness_log_wait(&harness, "1 [model PATTERN] sections (0 before");
+	harness_log_wait(&harness, "the configuration was reloaded: 6 changes");
 	harness_log_wait(&harness, "[access] admin-users: 'bbo' after the ';' was taken as a comment");
 	/* models-max is set on the command line, which counts more than the file. */
 	ck_assert_int_eq(harness_log_count(&harness, "models-max"), 0);
@@ -373,8 +373,8 @@ START_TEST(a_file_that_is_wrong_changes_nothing_at_a_reload)
 	ck_assert_int_eq(unlink(path), 0);
 	reload();
 	harness_log_wait(&harness, "conf:3: [limits] slotz is not a key; the nearest is 'slots'");
-	harness_log_wait(&harness, "conf:4: [limits] slots=1 is outside 2 to 16");
-	harness_log_wait(&harness, "the configuration stays as it was: 2 faults in the new one");
+	harness_log_wait(&harness, "conf:4: [limits] slots=1 is outside the range 2 to 16");
+	harness_log_wait(&harness, "the configuration was not reloaded: it has 2 errors");
 	harness_log_wait(&harness, "conf' cannot be read: No such file or directory");
 	ck_assert_ptr_nonnull(strstr(status_ask(), "\"memory_bytes_max\":1073741824"));
 	conf_write("conf", "[limits]\nmemory-max=2G\n");
@@ -455,7 +455,7 @@ START_TEST(the_log_is_as_loud_as_it_is_told_to_be)
 	conf_write("conf", "[daemon]\nlog-level=notice\n");
 	reload();
 	reload();
-	harness_log_wait(&harness, "the configuration was read again: 0 differences");
+	harness_log_wait(&harness, "the configuration was reloaded: 0 changes");
 	daemon_close();
 }
 END_TEST
@@ -569,7 +569,7 @@ static const struct {
 	int list, attach_view, registers, removes; /* the status that each request gets */
 	const char *says;                          /* the sentence of the last refusal; NULL: none */
 } access_rows[] = {
-	{"", 0, STATUS_ENOMODEL, 0, -EACCES, "uid 65534 may not admin ('remove' is a request of that class): add it to admin-users="},
+	{"", 0, STATUS_ENOMODEL, 0, -EACCES, "uid 65534 lacks admin permission, which 'remove' needs: add it to admin-users="},
 	{"push-users=root\n", 0, STATUS_ENOMODEL, -EACCES, -EACCES, "admin-users="},
 	{"push-users=root 65534\n", 0, STATUS_ENOMODEL, 0, -EACCES, "admin-users="},
 	{"read-users=root\n", -EACCES, -EACCES, 0, -EACCES, "admin-users="},

@@ -226,7 +226,7 @@ START_TEST(a_trainer_gets_its_own_average_back_when_another_one_is_on_disk)
 	OK(emad_trainer_info(trainer, &info));
 	ck_assert_int_eq(info.resumed, 0);
 	ck_assert_uint_eq(info.restart_count, 1);
-	ck_assert_ptr_nonnull(strstr(info.report, "the daemon has lost this average"));
+	ck_assert_ptr_nonnull(strstr(info.report, "the daemon has lost this EMA"));
 	OK(emad_view_open(other, "again", NULL, 3, TIMEOUT_MS, &view));
 	view_holds(view, 2, 2);
 	emad_view_close(view);
@@ -250,7 +250,7 @@ START_TEST(rewind_goes_back_to_before_the_step_that_is_pushed_first)
 	back.start_step = 20;
 	trainer = trainer_of("back", &back);
 	OK(emad_trainer_info(trainer, &info));
-	ck_assert_ptr_nonnull(strstr(info.report, "step 20, but the average is already at step 40"));
+	ck_assert_ptr_nonnull(strstr(info.report, "step 20, but the EMA is already at step 40"));
 	emad_trainer_close(trainer);
 
 	back.start_step = 0;

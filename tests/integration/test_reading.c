@@ -367,7 +367,7 @@ START_TEST(a_view_may_have_some_tensors_alone_and_another_dtype)
 		ck_assert_uint_eq(halves_read[WEIGHT_COUNT - 1], 0x63d0);
 	}
 	FAILS(EMAD_EARGUMENT, emad_view_read(view, 0, EMAD_AS_BF16, halves_read, sizeof(halves_read)));
-	ck_assert_ptr_nonnull(strstr(emad_error(), "was opened as F16, and is asked for BF16"));
+	ck_assert_ptr_nonnull(strstr(emad_error(), "was opened as F16, and cannot be read as BF16"));
 	emad_view_close(view);
 	FAILS(-ENOENT, emad_view_open_with(client, "some", NULL, &none, &view));
 	ck_assert_ptr_nonnull(strstr(emad_error(), "the nearest is 'net.weight'"));

@@ -150,11 +150,11 @@ START_TEST(the_next_daemon_finds_what_the_last_one_left)
 		ck_assert_int_eq(harness_stop(&harness), 0);
 	ck_assert_int_eq(segment_count(), 2 * MODEL_SEGMENTS);
 	harness_start(&harness);
-	snprintf(text, sizeof(text), "%d segments of an earlier daemon, ", 2 * MODEL_SEGMENTS);
+	snprintf(text, sizeof(text), "found %d shared memory segments of the previous daemon (", 2 * MODEL_SEGMENTS);
 	expect_said_once(text);
 	snprintf(text, sizeof(text), ": 0 kept by the service manager, %d files in %s\n", 2 * MODEL_SEGMENTS, directory);
 	expect_said_once(text);
-	ck_assert_int_eq(log_count("left alone"), 0);
+	ck_assert_int_eq(log_count("is ignored"), 0);
 	ck_assert_int_eq(log_count("cannot be used"), 0);
 	/* Whether the models came back from memory or from disk, no segment is there that no model has. */
 	trains("run/a", 6);
@@ -202,7 +202,7 @@ START_TEST(after_an_upgrade_to_another_layout_the_checkpoint_is_what_is_left)
 	snprintf(text, sizeof(text), ": the segment's layout_version is %d, %d expected", LAYOUT_BEFORE, LAYOUT_VERSION);
 	expect_said_once(text);
 	ck_assert_int_eq(log_count("run/a: resumed from shared memory"), 0);
-	expect_said_once("on disk: 1 model, read when somebody asks for it");
+	expect_said_once("on disk: 1 model, loaded on demand");
 	trains("run/a", 6);
 	expect_said_once("run/a: recovered from ");
 	becomes(MODEL_SEGMENTS);
@@ -243,9 +243,9 @@ START_TEST(what_is_damaged_is_removed_and_what_is_not_ours_stays)
 	ck_assert_int_eq(ftruncate(fd, 8192), 0);
 	close(fd);
 	harness_start(&harness);
-	expect_said_once("/precious' is left alone: it is not the name of a segment");
+	expect_said_once("/precious' is ignored: it is not the name of a segment");
 	expect_said_once("emad-00000000000000ff, left by an earlier daemon in ");
-	expect_said_once("cannot be used and is removed: only 0 of its 8192 bytes are there");
+	expect_said_once("cannot be used and is removed: none of its 8192 bytes are allocated");
 	ck_assert_int_eq(access(precious, F_OK), 0);
 	ck_assert_int_ne(access(bad, F_OK), 0);
 	ck_assert_int_eq(harness_stop(&harness), 0);
@@ -291,7 +291,7 @@ static int stranger_main(const char *socket_directory)
 	status = wire_call(&wire, &attach, NULL, 0, TIMEOUT_MS);
 	(void)text_copy(wire.reply.error, error, sizeof(error));
 	told = status == -EACCES && wire.passed < 0 &&
-	       strstr(error, "a trainer of uid 65534 may not attach to a daemon of uid 0") &&
+	       strstr(error, "a trainer of uid 65534 cannot use a daemon of uid 0") &&
 	       strstr(error, "Run both as the same user");
 	if (!told)
 		fprintf(stderr, "attach: %d: %s\n", status, error);

@@ -157,7 +157,7 @@ START_TEST(ends_with_0_under_load_every_time_and_loses_nothing)
 		crew_doubt(&crew);
 		if (harness_now_ms() - begun_ms > slowest_ms)
 			slowest_ms = harness_now_ms() - begun_ms;
-		ck_assert(!log_has("not everything"));
+		ck_assert(!log_has("stop-timeout= expired"));
 		is_gone("emad.sock");
 		is_gone("attach.sock");
 		is_gone("emad.pid");
@@ -245,8 +245,8 @@ static void end_between_ranks(void)
 	kill(harness.pid, SIGTERM);
 	ends_with(0);
 	ck_assert_int_ge(harness_now_ms() - begun_ms, LINGER_MS);
-	ck_assert(log_has("step 3 of rank 0 was accepted and is in no average yet: unless its memory is kept, its trainer"));
-	ck_assert(log_has("step 4 of rank 0 was accepted and is in no average yet: unless its memory is kept, its trainer"));
+	ck_assert(log_has("step 3 of rank 0 was accepted, but not averaged before shutdown: the next daemon will apply it"));
+	ck_assert(log_has("step 4 of rank 0 was accepted, but not averaged before shutdown: the next daemon will apply it"));
 }
 
 /* Checks that a flush tells of lost steps, and only once. */
@@ -255,9 +255,9 @@ static void loss_is_told(struct emad_trainer *trainer)
 	struct emad_trainer_info info;
 
 	ck_assert_int_eq(emad_flush(trainer, TIMEOUT_MS, NULL), EMAD_ENOMODEL);
-	ck_assert_ptr_nonnull(strstr(emad_error(), "since step 4 was pushed: it is registered again, from step 2"));
+	ck_assert_ptr_nonnull(strstr(emad_error(), "since step 4 was pushed: the trainer has reconnected, and the EMA continues from step 2"));
 	OK(emad_trainer_info(trainer, &info));
-	ck_assert_ptr_nonnull(strstr(info.report, "lost with the daemon's memory: the updates after step 2, up to step 3;"));
+	ck_assert_ptr_nonnull(strstr(info.report, "the daemon lost the updates after step 2, up to step 3;"));
 }
 
 static void holds_step(const char *model, uint64_t step)
@@ -420,7 +420,7 @@ START_TEST(finishes_what_was_accepted_and_refuses_what_is_new)
 		ck_assert_int_eq(process_wait(trainer, TIMEOUT_MS), 0);
 		ck_assert_uint_eq(page.all[0].applied, applied + 1);
 		ck_assert_uint_eq(page.all[0].errors, 1);
-		ck_assert(!log_has("not everything"));
+		ck_assert(!log_has("stop-timeout= expired"));
 	} else {
 		ck_assert_int_eq(harness_stop(&harness), 0);
 	}
@@ -464,7 +464,7 @@ START_TEST(ends_in_time_with_a_thread_that_hangs)
 	kill(harness.pid, SIGTERM);
 	ck_assert(process_thread_reap(hanging, TIMEOUT_MS));
 	ends_with(EX_IOERR);
-	ck_assert(log_has("not everything that was accepted"));
+	ck_assert(log_has("stop-timeout= expired"));
 	ck_assert_int_eq(process_wait(trainer, TIMEOUT_MS), 0);
 }
 END_TEST

@@ -151,9 +151,12 @@ def segments_are_stored_while_their_model_is_there(host):
 
 def were_handed_back(host, count):
     """Whether the journal says that the last start found `count` segments."""
-    told = [entry["MESSAGE"] for entry in entries(host, "--grep", "segments of an earlier daemon")]
-    return told and told[-1].startswith(f"{count} segments of an earlier daemon, ") and told[-1].endswith(
-        f": {count} kept by the service manager, 0 files")
+    told = [entry["MESSAGE"] for entry in entries(host, "--grep", "segments of the previous daemon")]
+    return (
+        told
+        and told[-1].startswith(f"found {count} shared memory segments of the previous daemon (")
+        and told[-1].endswith(f": {count} kept by the service manager, 0 files")
+    )
 
 
 def segments_are_handed_back_after_a_restart(host):

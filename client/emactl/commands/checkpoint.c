@@ -43,14 +43,15 @@ static int options_check(const struct emactl *emactl)
 	const bool marks = emactl->values[CHECKPOINT_KEEP] || emactl->values[CHECKPOINT_UNKEEP];
 
 	if (emactl->values[CHECKPOINT_KEEP] && emactl->values[CHECKPOINT_UNKEEP])
-		return output_error(emactl, EMAD_EARGUMENT, "--keep and --unkeep are opposites");
+		return output_error(emactl, EMAD_EARGUMENT, "--keep and --unkeep cannot be combined");
 	if (marks && emactl->argument_count == 0)
-		return output_error(emactl, EMAD_EARGUMENT, "--keep and --unkeep are about one model: name it");
+		return output_error(emactl, EMAD_EARGUMENT, "--keep and --unkeep need a model name");
 	if (emactl->values[CHECKPOINT_UNKEEP] && !emactl->values[CHECKPOINT_STEP])
-		return output_error(emactl, EMAD_EARGUMENT, "--unkeep needs --step N; 'emactl history' shows the marks");
+		return output_error(emactl, EMAD_EARGUMENT,
+		                    "--unkeep needs --step N; 'emactl history' shows which checkpoints are kept");
 	if (emactl->values[CHECKPOINT_STEP] && !marks)
-		return output_error(emactl, EMAD_EARGUMENT, "--step goes with --keep or --unkeep: what is written is always the "
-		                    "newest version");
+		return output_error(emactl, EMAD_EARGUMENT,
+		                    "--step needs --keep or --unkeep: a new checkpoint is always of the newest step");
 	return 0;
 }
 

@@ -69,17 +69,17 @@ static void heading_common(struct table *table, const struct schedule *schedule)
 	if (schedule->begin > 0) {
 		table_cell(table, TABLE_HEAD, "begins");
 		table_cell(table, TABLE_PLAIN,
-			   "up to step %" PRIu64 " the EMA copies the weights; the first call after it is n = 1",
+			   "the EMA copies the weights up to step %" PRIu64 "; the schedule starts counting after that",
 			   schedule->begin);
 	}
 	if (schedule->cadence > 1) {
 		table_cell(table, TABLE_HEAD, "counts");
-		table_cell(table, TABLE_PLAIN, "of %" PRIu64 " calls the last; the others leave the EMA unchanged",
+		table_cell(table, TABLE_PLAIN, "once in every %" PRIu64 " calls; the others leave the EMA unchanged",
 			   schedule->cadence);
 	}
 	if (schedule->snapshot > 0) {
 		table_cell(table, TABLE_HEAD, "on disk");
-		table_cell(table, TABLE_PLAIN, "kept whenever its step passes a multiple of %" PRIu64,
+		table_cell(table, TABLE_PLAIN, "written to disk every %" PRIu64 " steps",
 			   schedule->snapshot);
 		if (schedule->keep > 0) {
 			table_cell(table, TABLE_HEAD, "%s", "");
@@ -342,8 +342,8 @@ static int span_parse(const struct emactl *emactl, struct span *ret_span)
 	last = numbers[EXPLAIN_START] + (numbers[EXPLAIN_CALLS] - 1);
 	if (last > INT64_MAX || (numbers[EXPLAIN_STEP_DELTA] && last > INT64_MAX / numbers[EXPLAIN_STEP_DELTA]))
 		return output_error(emactl, EMAD_EARGUMENT,
-				    "the last call is %" PRIu64 ", and with --step-delta %" PRIu64
-				    " its step is beyond %" PRId64,
+				    "call %" PRIu64 " with --step-delta %" PRIu64 " exceeds the largest possible "
+				    "step, %" PRId64 ": use smaller values",
 				    last, numbers[EXPLAIN_STEP_DELTA], INT64_MAX);
 	*ret_span = (struct span){
 		.start = numbers[EXPLAIN_START],
@@ -420,7 +420,8 @@ static int explain_run(struct emactl *emactl)
 	if (scale && !(number_parse(scale, &factor) && factor > 0 && isfinite(factor)))
 		return output_error(
 			emactl, EMAD_EARGUMENT,
-			"--scale-batch takes how many times as large the batch is, a number above 0, not '%s'", scale);
+			"--scale-batch takes the new batch size divided by the old one, a number above 0, not '%s'",
+			scale);
 	code = subject_parse(emactl->arguments[0], &profile, &reason);
 	if (code)
 		return output_error(emactl, code, "%s", reason.text);

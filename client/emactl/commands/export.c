@@ -34,7 +34,8 @@ static const struct command_option EXPORT_OPTIONS[] = {
 	[EXPORT_DTYPE] = {"dtype", 'd', "DTYPE", "convert to f64, f32, f16, bf16, f8_e4m3 or f8_e5m2"},
 	[EXPORT_LIKE] = {"like", 'L', "BASE", "write a directory like this Hugging Face model instead of a file"},
 	[EXPORT_PART] = {"part", 0, NULL, "for a multi-node model: use only this daemon's shard"},
-	[EXPORT_BEST] = {"best", 'B', "SCORE", "the version with the best SCORE, as accuracy, instead of the newest"},
+	[EXPORT_BEST] = {"best", 'B', "SCORE",
+	"the version with the best SCORE, such as accuracy, instead of the newest"},
 	[EXPORT_RUN] = {"run", 'r', "RUN", "export the archived run with this id instead of the current one"},
 	[EXPORT_FROM] = {"from", 0, "DIR", "read a state directory, or the parent of all nodes' ones; needs no daemon"},
 	{0},
@@ -198,7 +199,7 @@ static void dropped_tell(const struct emactl *emactl, struct emad_client *client
 	}
 	if (first)
 		output_note(emactl, "warning: the file will lack %zu entries of the model's state_dict, such as '%s': the profile '%s' drops them%s",
-		            count, first, specification, drops_buffers ? ", and its schedule holds no buffers" : "");
+		            count, first, specification, drops_buffers ? ", because its schedule does not keep buffers" : "");
 	json_decref(shown);
 	emad_free(text);
 }
@@ -217,7 +218,7 @@ static void missed_ask(const struct emactl *emactl, struct emad_client *client, 
 	if (json_unpack(shown, "{s:I, s:I, s:I, s:I}", "step", &step, "missed_step", &missed_step, "refused", &refused,
 	                "lost", &lost) == 0 && missed_step > step)
 		warnings_add(&wanted->warnings,
-		         "the run's last updates were not averaged: the EMA is of step %lld, and training reached "
+		         "the run's last updates were not averaged: the EMA is at step %lld, and training reached "
 		         "step %lld (%lld refused, %lld lost)",
 		         step, missed_step, refused, lost);
 	json_decref(shown);
@@ -250,7 +251,8 @@ static int whole_check(const struct emactl *emactl, struct emad_client *client, 
 
 static int profiles_error(const struct emactl *emactl, const char *first, const char *second)
 {
-	return output_error(emactl, EMAD_EARGUMENT, "two profiles, '%s' and '%s': export takes one", first, second);
+	return output_error(emactl, EMAD_EARGUMENT, "two profiles were given, '%s' and '%s': export takes one", first,
+	                    second);
 }
 
 /* With --run or --best, finds the name under which the daemon serves that version. `version` must outlive `wanted`. */
@@ -269,8 +271,10 @@ static int stored_choose(const struct emactl *emactl, struct emad_client *client
 	if (!wanted->profile && version->profile[0])
 		wanted->profile = version->profile;
 	if (score && strcmp(wanted->profile, version->profile) != 0)
-		output_note(emactl, "warning: the best %s is that of the profile %s; this writes %s of the same step", score,
-		            version->profile, wanted->profile);
+		output_note(emactl,
+		            "warning: the best %s was scored by the profile %s, but you are exporting the profile %s "
+		            "of that step",
+		            score, version->profile, wanted->profile);
 	return 0;
 }
 
@@ -311,9 +315,11 @@ static int export_run(struct emactl *emactl)
 	if (!path || !*path)
 		return output_error(emactl, EMAD_EARGUMENT, "export needs the file to write: -o FILE");
 	if (emactl->values[EXPORT_LIKE] && dtype_text)
-		return output_error(emactl, EMAD_EARGUMENT, "--dtype does not go with --like, which uses that model's dtypes");
+		return output_error(emactl, EMAD_EARGUMENT,
+		                    "--dtype cannot be combined with --like, which uses that model's dtypes");
 	if (emactl->values[EXPORT_FROM] && (emactl->values[EXPORT_RUN] || emactl->values[EXPORT_PART]))
-		return output_error(emactl, EMAD_EARGUMENT, "--from reads the whole model of the current run: --run and --part need a daemon");
+		return output_error(emactl, EMAD_EARGUMENT,
+		                    "--from cannot be combined with --run or --part, which need a daemon");
 	if (strcmp(path, "-") == 0)
 		return output_error(emactl, EMAD_EARGUMENT,
 		                    "export writes its file atomically, so it cannot write to standard output");

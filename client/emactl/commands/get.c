@@ -333,8 +333,9 @@ static int entry_get(struct getting *getting, bool may_repeat, int *ret_code)
 
 	*ret_code = 0;
 	if (getting->entry->foreign)
-		return output_error(emactl, EMAD_EMANIFEST, "tensor '%s' is of dtype %s, whose values are not shown; verify and diff "
-		                    "take it", getting->entry->name, getting->entry->foreign);
+		return output_error(emactl, EMAD_EMANIFEST,
+		                    "cannot show tensor '%s': get does not support its dtype %s (verify and diff do)",
+		                    getting->entry->name, getting->entry->foreign);
 	file_progress_begin(&getting->copying, emactl);
 	if (!emactl->values[GET_NPY])
 		code = summary_get(getting, &reason);

@@ -129,8 +129,9 @@ static int page_run(struct emactl *emactl)
 	if (place[0] == '/')
 		return path_show(emactl, place);
 	if (!place[0])
-		return output_error(emactl, EMAD_EAWAY, "the daemon serves no page: set http-listen=127.0.0.1:9464 under [http] in its "
-		                    "settings, and start it again");
+		return output_error(emactl, EMAD_EAWAY,
+		                    "the daemon's web page is off: set http-listen=127.0.0.1:9464 under [http] in "
+		                    "emad.conf, and restart the daemon");
 	address_show(emactl, place);
 	return 0;
 }

@@ -56,12 +56,13 @@ static int profile_run(struct emactl *emactl)
 
 	if (!sets && strcmp(verb, "remove") != 0) {
 		nearest = nearest_close(verb, VERBS);
-		return output_error(emactl, EMAD_EARGUMENT, "profile does not know '%s'; %s%s%s", verb,
+		return output_error(emactl, EMAD_EARGUMENT, "profile has no action '%s'; %s%s%s", verb,
 		                    nearest ? "did you mean '" : "it knows ", nearest ? nearest : "set and remove",
 		                    nearest ? "'?" : "");
 	}
 	if (!sets && emactl->argument_count > 3)
-		return output_error(emactl, EMAD_EARGUMENT, "profile remove takes one profile at a time: '%s' is one too many",
+		return output_error(emactl, EMAD_EARGUMENT,
+		                    "profile remove takes one profile at a time: unexpected argument '%s'",
 		                    emactl->arguments[3]);
 	status = ask_connect(emactl, &client);
 	if (status)

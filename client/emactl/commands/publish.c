@@ -43,7 +43,7 @@ static const struct command_option PUBLISH_OPTIONS[] = {
 	[PUBLISH_CHECKSUM] = {"checksum", 0, "NAME", "xxh3-128 (SGLang, the default) or adler32 (ModelExpress)"},
 	[PUBLISH_NOTIFY] = {"notify", 'N', "URL", "notify an engine of each; may be given several times, see below", true},
 	[PUBLISH_TIMEOUT] = {"notify-timeout", 0, "SECONDS", "how long an engine may take to load a version (default: 600, and 60 for each GB)"},
-	[PUBLISH_TOKEN] = {"token-file", 0, "FILE", "has the key that engines ask for"},
+	[PUBLISH_TOKEN] = {"token-file", 0, "FILE", "a file with the engines' API key"},
 	{0},
 };
 
@@ -388,7 +388,8 @@ static int publish_run(struct emactl *emactl)
 	/* The reports on engines begin before the first version, so that no engine is told earlier. */
 	if (!status && emactl->repeated_count > 0)
 		status = engine_reports_start(emactl, publish.versions.client, publish.versions.model, &publish.reports)
-		                 ? output_error(emactl, EMAD_EMEMORY, "not enough memory to tell the daemon of engines") : 0;
+		                 ? output_error(emactl, EMAD_EMEMORY,
+		                                "not enough memory to report the engines' status to the daemon") : 0;
 	while (!status && !output_is_broken()) {
 		status = version_wait_next(&publish.versions, &view);
 		if (!status)

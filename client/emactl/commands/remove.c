@@ -82,10 +82,13 @@ static int remove_print(const struct emactl *emactl, const char *model, const st
 		printf(" removed: %s of memory and ", format_bytes(removal->memory_bytes).text);
 	printf("%s of disk freed\n", format_bytes(removal->freed_bytes).text);
 	if (removal->marked_bytes > 0)
-		printf("%s stay as an archived run, because these checkpoints are marked as kept. To delete them, restore the run with "
-		       "'emactl rollback --run', and unmark them with 'emactl checkpoint --unkeep'\n", format_bytes(removal->marked_bytes).text);
+		printf("%s remain on disk as an archived run, because these checkpoints are marked as kept. To delete "
+		       "them, restore the run with 'emactl rollback --run', and unmark them with 'emactl checkpoint "
+		       "--unkeep'\n",
+		       format_bytes(removal->marked_bytes).text);
 	if (other_bytes > 0)
-		printf("%s stay, because another run has these files too, or they could not be deleted (see the daemon's log)\n",
+		printf("%s remain on disk, because another run shares these files, or they could not be deleted (see "
+		       "the daemon's log)\n",
 		       format_bytes(other_bytes).text);
 	return 0;
 }

@@ -359,12 +359,13 @@ static void rollback_print(const struct emactl *emactl, const struct emad_rolled
 		printf(" is at step %" PRIu64 " already (version %" PRIu64 "): nothing %s done\n", back->step, back->version,
 		       emactl->values[ROLLBACK_DRY_RUN] ? "would be" : "was");
 	else if (emactl->values[ROLLBACK_DRY_RUN])
-		printf(" would roll back from step %" PRIu64 " to step %" PRIu64 ": version %" PRIu64 " %s, %" PRIu64
-		       " updates\n", back->step_before, back->step, back->taken, source, back->updates);
+		printf(" would roll back from step %" PRIu64 " to step %" PRIu64 " (version %" PRIu64 " %s, "
+		       "%" PRIu64 " updates)\n",
+		       back->step_before, back->step, back->taken, source, back->updates);
 	else
-		printf(" rolled back from step %" PRIu64 " to step %" PRIu64 ": version %" PRIu64 " %s is version %" PRIu64
-		       " now, %" PRIu64 " updates\n", back->step_before, back->step, back->taken, source, back->version,
-		       back->updates);
+		printf(" rolled back from step %" PRIu64 " to step %" PRIu64 " (version %" PRIu64 " %s is now version "
+		       "%" PRIu64 ", with %" PRIu64 " updates)\n",
+		       back->step_before, back->step, back->taken, source, back->version, back->updates);
 }
 
 static int rollback_ask(const struct emactl *emactl, struct emad_client *client, uint64_t step, struct emad_rolled_back *ret_back)
@@ -396,7 +397,9 @@ static int rollback_run(struct emactl *emactl)
 	if (!emactl->values[ROLLBACK_STEP] == !is_aside)
 		return output_error(emactl, EMAD_EARGUMENT, "rollback needs --step N or --aside or --run RUN; see 'emactl history'");
 	if (is_aside && emactl->values[ROLLBACK_DRY_RUN])
-		return output_error(emactl, EMAD_EARGUMENT, "--dry-run goes with --step only; 'emactl history' lists the archived runs, newest first");
+		return output_error(emactl, EMAD_EARGUMENT,
+		                    "--dry-run works only with --step; 'emactl history' lists the archived runs, "
+		                    "newest first");
 	if (!is_aside)
 		status = arguments_number(emactl, "--step", emactl->values[ROLLBACK_STEP], range, &step);
 	if (!status)

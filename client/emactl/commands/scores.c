@@ -7,6 +7,7 @@
 #include "client/emactl/explain/plot.h"
 #include "client/emactl/requests/ask.h"
 #include "client/emactl/terminal/format_number.h"
+#include "proto/util/shell_word.h"
 #include "proto/wire/limits.h"
 
 #include <errno.h>
@@ -189,7 +190,7 @@ static int scores_print(const struct emactl *emactl, json_t *scores)
 
 	if (wanted && !json_object_get(scores, wanted))
 		return output_error(emactl, EMAD_ENOVERSION, "'%s' has no score '%s'; 'emactl scores %s' lists the scores",
-		                    emactl->arguments[0], wanted, emactl->arguments[0]);
+		                    emactl->arguments[0], wanted, shell_word(emactl->arguments[0]).text);
 	if (json_object_size(scores) == 0)
 		output_note(emactl, "This model has no scores yet: see 'emactl watch --score', or View.score in Python.");
 	if (emactl->values[SCORES_CSV])

@@ -67,7 +67,9 @@ static int own_find(const struct emactl *emactl, struct own_daemon *ret_own)
 	const int code = own_daemon_find_in_job(ret_own, &reason);
 
 	if (named && (code || (!named_take(emactl, ret_own) && !state_directory_ask(emactl, ret_own))))
-		return output_error(emactl, EMAD_EARGUMENT, "%s is for the per-user daemon, and %s names the one at %s: omit that",
+		return output_error(emactl, EMAD_EARGUMENT,
+		                    "%s works only on a per-user daemon, but %s selects the daemon at %s: omit or "
+		                    "unset it",
 		                    emactl->command->name, emactl->url ? "--socket" : "EMAD_SOCKET", named);
 	if (code)
 		return output_error(emactl, code, "%s", reason.text);
@@ -148,8 +150,10 @@ static int averages_write(const struct emactl *emactl, const struct own_daemon *
 	emad_client_close(client);
 	if (!code || code == EMAD_EAWAY || code == EMAD_ESHUTDOWN || code == EMAD_ETIMEOUT)
 		return 0;
-	return output_error(emactl, code, "the daemon keeps running, because its EMAs are not on disk: %s ('kill %d' ends it "
-	                    "without them, once the processes that use it have exited)", emad_error(), (int)pid);
+	return output_error(emactl, code,
+	                    "the daemon keeps running, because its EMAs are not on disk: %s. To discard them, stop "
+	                    "the processes that use it and run 'kill %d'",
+	                    emad_error(), (int)pid);
 }
 
 static int stop_run(struct emactl *emactl)
@@ -175,7 +179,8 @@ static int stop_run(struct emactl *emactl)
 		return 0;
 	}
 	if (pid < 0)
-		return output_error(emactl, -EPERM, "the daemon at %s runs in another container, and only there can it be stopped",
+		return output_error(emactl, -EPERM,
+		                    "the daemon at %s runs in another container: stop it from inside that container",
 		                    own.socket_path);
 	status = averages_write(emactl, &own, pid, deadline_ms);
 	if (status)
@@ -184,7 +189,8 @@ static int stop_run(struct emactl *emactl)
 	if (daemon_end_wait(&own, pid, emactl->is_timeout_given ? wait_left_ms(deadline_ms) : EMACTL_PATIENCE_MS,
 			    !emactl->is_timeout_given))
 		return output_error(emactl, EMAD_ETIMEOUT,
-				    "the daemon (pid %d) is still writing its EMAs to disk, and then exits", (int)pid);
+				    "the daemon (pid %d) is still writing its EMAs to disk, and will exit afterwards",
+				    (int)pid);
 	own_print(emactl, &own, pid, "stopped the daemon at");
 	return 0;
 }

@@ -401,7 +401,7 @@ static int options_read(struct show *show)
 
 	if (sort && !top_key_parse(sort, &show->key)) {
 		nearest = nearest_close(sort, top_key_titles());
-		return output_error(emactl, EMAD_EARGUMENT, "--sort does not know '%s'; %s%s%s", sort,
+		return output_error(emactl, EMAD_EARGUMENT, "--sort has no column '%s'; %s%s%s", sort,
 		                    nearest ? "did you mean '" : "'emactl top --help' lists all", nearest ? nearest : "",
 		                    nearest ? "'?" : "");
 	}

@@ -156,8 +156,8 @@ static int command_run(struct tune *tune, const struct candidate *candidate, con
 		evaluation_warn(&tune->evaluation, "%s: skipped, the command exited with status %d", candidate->title,
 				result.exit_status);
 	else if (!isfinite(metric->value))
-		evaluation_warn(&tune->evaluation, "%s: skipped, there is no finite %s", candidate->title,
-				metric->name);
+		evaluation_warn(&tune->evaluation, "%s: skipped, the command printed no finite value for %s",
+		                candidate->title, metric->name);
 	else
 		*ret_value = metric->value;
 	return 0;
@@ -217,8 +217,8 @@ static int trial_run(struct tune *tune, const struct emad_trial *trial, const ch
 	left = info.trial_count < info.trial_count_max ? info.trial_count_max - info.trial_count : 0;
 	if (info.resumed_count < before.resumed_count)
 		evaluation_warn(&tune->evaluation,
-				"%s: %s is %s, which is not what the interrupted search has stored. The evaluation has "
-				"changed, so the search starts afresh",
+				"%s: %s is %s, which differs from the result saved by the interrupted search. The "
+				"evaluation has changed, so the search starts afresh",
 				candidate.title, name, format_real(value, 6).text);
 	else if (!isnan(value))
 		output_note(tune->emactl, "%s: %s %s%s; about %s left", candidate.title, name,
@@ -288,7 +288,7 @@ static int own_run(struct tune *tune)
 		return 0;
 	if (!profile) {
 		output_note(tune->emactl,
-			    "The run's own EMA is not evaluated: only a daemon or a state directory has it.");
+			    "The run's own EMA is not evaluated, because it is not among the snapshot files.");
 		return 0;
 	}
 	/* Commands may compute with {std}, so this EMA has one, too. */
@@ -416,7 +416,8 @@ static int output_check(const struct tune *tune, const char *output)
 	int code;
 
 	if (!*output || strcmp(output, "-") == 0)
-		return output_error(tune->emactl, EMAD_EARGUMENT, "-o needs a path: standard output has the table");
+		return output_error(tune->emactl, EMAD_EARGUMENT,
+		                    "-o needs a file name: the weights cannot be written to standard output");
 	if (tune->like) {
 		code = new_folder_begin(output, false, &folder, &reason);
 		if (!code)

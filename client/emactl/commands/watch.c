@@ -324,7 +324,8 @@ static void skipped_tell(const struct watch *watch, uint64_t step)
 
 	if (due->every > 1 && step >= due->step && step - due->step >= due->every)
 		output_note(watch->emactl,
-			    "skipping from step %" PRIu64 ", which was due, to step %" PRIu64 ": training is ahead",
+			    "skipping from step %" PRIu64 " to step %" PRIu64 ", because training is faster than the "
+			    "evaluation",
 			    due->step, step);
 }
 
@@ -354,7 +355,8 @@ static int version_evaluate(struct watch *watch, struct emad_view *view)
 		return version_wait_passes(code) ? version_drop(watch, facts.step, emad_error())
 						 : output_library_error(watch->emactl, code);
 	if (status || !profile)
-		return status ? status : version_drop(watch, facts.step, "the daemon has revoked it");
+		return status ? status : version_drop(watch, facts.step,
+		                                      "the daemon needed its memory for a newer version");
 	for (uint32_t i = 0; i < watch->versions.profile_count; i++) {
 		profile_choose(watch, i);
 		status = version_write(watch, source, paths[i], &info, &code);

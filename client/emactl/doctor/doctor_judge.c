@@ -5,6 +5,7 @@
 #include "client/emactl/doctor/doctor.h"
 
 #include "client/emactl/terminal/format_number.h"
+#include "proto/util/shell_word.h"
 
 #include <errno.h>
 #include <inttypes.h>
@@ -41,7 +42,9 @@ static void get_right(struct doctor_finding *finding, const struct doctor_facts 
 	else if (facts->socket_path[0])
 		join_group(finding, facts);
 	else if (facts->agent[0])
-		doctor_fix(finding, "export EMAD_TOKEN_FILE=FILE   # with a token that token-file= under [network] in the daemon's %s has",
+		doctor_fix(finding,
+		           "export EMAD_TOKEN_FILE=FILE   # with a token from the daemon's token-file= (under "
+		           "[network] in %s)",
 		           doctor_settings(facts));
 	else
 		doctor_fix(finding, "compare EMAD_TLS_CA, EMAD_TLS_CERTIFICATE and EMAD_TLS_KEY with tls-certificate= and tls-ca= under "
@@ -58,12 +61,13 @@ static void judge_daemon(const struct doctor_facts *facts, struct doctor_finding
 		return;
 	}
 	if (facts->is_needless) {
-		doctor_find(findings, "daemon", DOCTOR_OK, "none runs, and none is needed yet: Python starts a per-user daemon when training begins");
+		doctor_find(findings, "daemon", DOCTOR_OK,
+		            "not running, and none is needed yet: Python starts a per-user daemon when training begins");
 		return;
 	}
 	finding = doctor_find(findings, "daemon", DOCTOR_FAIL, "%s", facts->connect_sentence);
 	if (facts->is_own) /* asking has tried to start it, and the sentence says what to change */
-		doctor_fix(finding, "emactl start   # after that; Python starts it by itself");
+		doctor_fix(finding, "emactl start   # once that is fixed; training scripts start it automatically");
 	else if (facts->connect_code == -EACCES)
 		get_right(finding, facts);
 	else
@@ -114,12 +118,16 @@ static void judge_files(const struct doctor_facts *facts, struct doctor_findings
 	if (count == DOCTOR_UNKNOWN)
 		snprintf(open, sizeof(open), "an unknown number");
 	if (most >= FILE_COUNT_FEW && (count == DOCTOR_UNKNOWN || count <= most / 10 * 9)) {
-		doctor_find(findings, "open files", DOCTOR_OK, "the daemon has %s of %" PRIu64, open, most);
+		doctor_find(findings, "open files", DOCTOR_OK,
+		            "the daemon has %s open, and its limit is %" PRIu64, open, most);
 		return;
 	}
 	is_scarce = count != DOCTOR_UNKNOWN && count > most / 10 * 9;
-	finding = doctor_find(findings, "open files", is_scarce ? DOCTOR_FAIL : DOCTOR_WARN,
-	               "the daemon has %s of %" PRIu64 "; each connection takes one, each model about ten", open, most);
+	finding =
+		doctor_find(findings, "open files", is_scarce ? DOCTOR_FAIL : DOCTOR_WARN,
+	                    "the daemon has %s open, and its limit is %" PRIu64 "; each connection needs one, and each "
+	                    "model about ten",
+	                    open, most);
 	if (facts->is_own)
 		doctor_fix(finding, "echo '%s hard nofile 65536' | sudo tee /etc/security/limits.d/emad.conf   # log in again, then: emactl stop",
 		           facts->user);
@@ -140,10 +148,11 @@ static void judge_resources(const struct doctor_facts *facts, struct doctor_find
 	const bool is_group = facts->group_bytes_max < facts->memory_total_bytes;
 
 	if (facts->workers_origin[0])
-		doctor_find(findings, "workers", DOCTOR_OK, "%" PRIu64 " (workers: %s), for the %d processor%s that the daemon may run on",
+		doctor_find(findings, "workers", DOCTOR_OK,
+		            "%" PRIu64 " threads (setting: %s); the daemon can use %d CPU%s",
 		            facts->worker_count, facts->workers_origin, facts->processor_count, facts->processor_count == 1 ? "" : "s");
 	if (facts->memory_origin[0])
-		doctor_find(findings, "memory limit", DOCTOR_OK, "%s (memory-max: %s), out of the %s of %s",
+		doctor_find(findings, "memory limit", DOCTOR_OK, "%s (memory-max: %s), out of %s in %s",
 		            format_bytes(facts->memory_bytes_max).text, facts->memory_origin,
 		            format_bytes(is_group ? facts->group_bytes_max : facts->memory_total_bytes).text,
 		            is_group ? "the daemon's control group" : "the host");
@@ -158,7 +167,8 @@ static void judge_memory(const struct doctor_facts *facts, struct doctor_finding
 	if (total == DOCTOR_UNKNOWN || facts->memory_available_bytes == DOCTOR_UNKNOWN)
 		return;
 	if (most > total) {
-		finding = doctor_find(findings, "memory", DOCTOR_FAIL, "the daemon may use %s (memory-max), and the host has %s",
+		finding = doctor_find(findings, "memory", DOCTOR_FAIL,
+		                      "the daemon may use %s (memory-max), but the host has only %s",
 		               format_bytes(most).text, format_bytes(total).text);
 		lower_memory(finding, facts, total / 5 * 4);
 	} else if (left > facts->memory_available_bytes) {
@@ -215,7 +225,8 @@ static void judge_huge_pages(const struct doctor_facts *facts, struct doctor_fin
 		return;
 	}
 	finding = doctor_find(findings, "huge pages", DOCTOR_WARN,
-	               "none for shared memory: shmem_enabled is %s, and MADV_COLLAPSE fails (%s), so updates are slower",
+	               "huge pages are not available for shared memory, so updates are slower (shmem_enabled is %s; "
+	               "MADV_COLLAPSE: %s)",
 	               setting, strerrordesc_np(facts->collapse_error));
 	doctor_fix(finding, "echo advise | sudo tee /sys/kernel/mm/transparent_hugepage/shmem_enabled");
 }
@@ -227,11 +238,13 @@ static void judge_kernel(const struct doctor_facts *facts, struct doctor_finding
 	struct doctor_finding *finding;
 
 	if (facts->seal_error == 0) {
-		doctor_find(findings, "kernel", DOCTOR_OK, "Linux %s has memory that can be sealed", facts->kernel);
+		doctor_find(findings, "kernel", DOCTOR_OK, "Linux %s supports sealed shared memory (memfd)",
+		            facts->kernel);
 		return;
 	}
-	finding = doctor_find(findings, "kernel", DOCTOR_FAIL, "Linux %s makes no memory that can be sealed: %s", facts->kernel,
-	               strerrordesc_np(facts->seal_error));
+	finding = doctor_find(findings, "kernel", DOCTOR_FAIL,
+	                      "cannot create sealed shared memory (memfd) on Linux %s: %s", facts->kernel,
+	                      strerrordesc_np(facts->seal_error));
 	doctor_fix(finding, "allow memfd and its seals in the seccomp profile of the container");
 }
 
@@ -243,20 +256,22 @@ static void judge_state(const struct doctor_facts *facts, struct doctor_findings
 	if (!facts->is_local || !facts->state_dir[0])
 		return;
 	if (facts->state_bytes_free == DOCTOR_UNKNOWN) {
-		finding = doctor_find(findings, "state directory", DOCTOR_WARN, "%s cannot be seen by %s", facts->state_dir,
-		               facts->user);
+		finding = doctor_find(findings, "state directory", DOCTOR_WARN, "%s is not accessible to user %s",
+		                      facts->state_dir, facts->user);
 		doctor_fix(finding, "sudo emactl doctor");
 	} else if (facts->process_uid != DOCTOR_UNKNOWN && facts->process_uid != 0 && !facts->maps_owners &&
 	           facts->state_uid != facts->process_uid) {
 		finding = doctor_find(findings, "state directory", DOCTOR_FAIL,
 		               "%s belongs to uid %" PRIu64 ", and the daemon runs as uid %" PRIu64, facts->state_dir,
 		               facts->state_uid, facts->process_uid);
-		doctor_fix(finding, "sudo chown -R %" PRIu64 ": %s", facts->process_uid, facts->state_dir);
+		doctor_fix(finding, "sudo chown -R %" PRIu64 ": %s", facts->process_uid,
+		           shell_word(facts->state_dir).text);
 	} else if (facts->state_bytes_free < wanted) {
-		finding = doctor_find(findings, "state directory", DOCTOR_WARN, "%s are free in %s, and %s should be",
+		finding = doctor_find(findings, "state directory", DOCTOR_WARN,
+		                      "only %s are free in %s; at least %s are recommended",
 		               format_bytes(facts->state_bytes_free).text, facts->state_dir, format_bytes(wanted).text);
 		doctor_fix(finding, "du -xh %s | sort -h   # or set state-dir= under [daemon] in %s to a larger disk",
-		    facts->state_dir, doctor_settings(facts));
+		    shell_word(facts->state_dir).text, doctor_settings(facts));
 	} else {
 		doctor_find(findings, "state directory", DOCTOR_OK, "%s are free in %s",
 		     format_bytes(facts->state_bytes_free).text, facts->state_dir);
@@ -271,8 +286,9 @@ static void judge_filesystem(const struct doctor_facts *facts, struct doctor_fin
 	if (!facts->filesystem[0])
 		return;
 	if (!lacks[0])
-		lacks = facts->is_filesystem_tried ? "lacks nothing that emad uses"
-						   : "is not writable for you; the daemon's log says what it lacks";
+		lacks = facts->is_filesystem_tried ? "supports everything that emad uses"
+						   : "was not tested, because you cannot write to it; the daemon logs "
+						     "any missing feature";
 	finding = doctor_find(findings, "file system", facts->lacks_sync ? DOCTOR_WARN : DOCTOR_OK, "%s %s",
 			      facts->filesystem, lacks);
 	if (facts->lacks_sync && facts->is_own)
@@ -306,7 +322,7 @@ static void judge_former(const struct doctor_facts *facts, struct doctor_finding
 		doctor_fix(doctor_find(findings, "former runs", DOCTOR_WARN, "the former state directory %s still has runs",
 		                       facts->former_state_dir),
 		           "EMAD_STATE_DIR=%.150s emactl list   # move what is in it to the new one while no job runs, or delete it",
-		           facts->former_state_dir);
+		           shell_word(facts->former_state_dir).text);
 }
 
 static void judge_clock(const struct doctor_facts *facts, struct doctor_findings *findings)
@@ -321,7 +337,7 @@ static void judge_clock(const struct doctor_facts *facts, struct doctor_findings
 		return;
 	} else if (!facts->is_clock_synchronised) {
 		finding = doctor_find(findings, "clock", DOCTOR_WARN,
-		               "the clock is not synchronised: ages of versions are wrong for readers on other hosts");
+		               "the clock is not synchronised: other hosts will show wrong update times");
 	} else {
 		doctor_find(findings, "clock", DOCTOR_OK, "synchronised");
 		return;

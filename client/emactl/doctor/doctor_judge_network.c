@@ -4,6 +4,7 @@
 #include "client/emactl/doctor/doctor.h"
 
 #include "client/emactl/terminal/format_number.h"
+#include "proto/util/shell_word.h"
 
 #include <errno.h>
 #include <inttypes.h>
@@ -22,9 +23,11 @@ static void judge_secret(const struct doctor_file *file, const char *name, const
 	if (!file->path[0])
 		return;
 	if (file->path[0] != '/') {
-		doctor_find(findings, name, DOCTOR_OK, "%s=%s is a credential of the service manager", key, file->path);
+		doctor_find(findings, name, DOCTOR_OK, "%s=%s is provided by systemd (LoadCredential=)", key,
+		            file->path);
 	} else if (file->error == EACCES) {
-		finding = doctor_find(findings, name, DOCTOR_WARN, "%s=%s cannot be seen by %s", key, file->path, user);
+		finding = doctor_find(findings, name, DOCTOR_WARN, "%s=%s is not accessible to user %s", key,
+		                      file->path, user);
 		doctor_fix(finding, "sudo emactl doctor");
 	} else if (file->error) {
 		finding = doctor_find(findings, name, DOCTOR_FAIL, "%s=%s: %s", key, file->path, strerrordesc_np(file->error));
@@ -32,7 +35,7 @@ static void judge_secret(const struct doctor_file *file, const char *name, const
 	} else if (file->mode & OTHERS_MAY_READ) {
 		finding = doctor_find(findings, name, DOCTOR_FAIL,
 		                      "everybody on this host may read %s (mode %04" PRIo32 "; %s=)", file->path, file->mode, key);
-		doctor_fix(finding, "sudo chmod o= %s", file->path);
+		doctor_fix(finding, "sudo chmod o= %s", shell_word(file->path).text);
 	} else {
 		doctor_find(findings, name, DOCTOR_OK, "%s (mode %04" PRIo32 ")", file->path, file->mode);
 	}
@@ -47,7 +50,8 @@ static bool is_there(const struct doctor_facts *facts, const struct doctor_place
 	if (place->error <= 0)
 		return true;
 	if (facts->connect_code == 0) {
-		finding = doctor_find(findings, name, DOCTOR_FAIL, "the daemon does not answer at %s: %s (new addresses take a restart)",
+		finding = doctor_find(findings, name, DOCTOR_FAIL,
+		                      "the daemon does not answer at %s: %s (restart it after changing addresses)",
 		                      place->name, strerrordesc_np(place->error));
 		doctor_fix(finding, "%s", doctor_restart(facts));
 	} else if (place->error == EADDRINUSE) {
@@ -57,7 +61,7 @@ static bool is_there(const struct doctor_facts *facts, const struct doctor_place
 		doctor_fix(finding, "sudo ss -ltnp 'sport = :%s'   # end that program, or change %s= in %s", place->port,
 		           place->is_http ? "http-listen" : "listen", doctor_settings(facts));
 	} else {
-		finding = doctor_find(findings, name, DOCTOR_FAIL, "nobody can listen at %s: %s", place->name,
+		finding = doctor_find(findings, name, DOCTOR_FAIL, "cannot listen at %s: %s", place->name,
 		                      strerrordesc_np(place->error));
 		doctor_fix(finding, "ip address   # then change %s= in %s to one of these", place->is_http ? "http-listen"
 		           : "listen", doctor_settings(facts));
@@ -74,8 +78,8 @@ static void judge_place(const struct doctor_facts *facts, const struct doctor_pl
 	if (!is_there(facts, place, name, findings))
 		return;
 	if (place->is_loopback) {
-		doctor_find(findings, name, DOCTOR_OK, "%s, for processes of this host%s", place->name,
-		            place->is_http && facts->http_token.path[0] ? " that bear the token" : "");
+		doctor_find(findings, name, DOCTOR_OK, "%s, reachable only from this host%s", place->name,
+		            place->is_http && facts->http_token.path[0] ? ", with a token" : "");
 	} else if (place->is_http && !facts->http_token.path[0]) {
 		finding = doctor_find(findings, name, DOCTOR_WARN,
 		                      "%s is not a loopback address, and there is no token: everybody who reaches it may read every "
@@ -86,8 +90,10 @@ static void judge_place(const struct doctor_facts *facts, const struct doctor_pl
 		finding = doctor_find(findings, name, DOCTOR_WARN,
 		                      "%s is not a loopback address: the token and the EMAs travel unencrypted",
 		                      place->name);
-		doctor_fix(finding, "set http-listen=127.0.0.1:%s under [http] in %s, with a proxy for https before it, "
-		           "then: %s", place->port, doctor_settings(facts), doctor_restart(facts));
+		doctor_fix(finding,
+		           "set http-listen=127.0.0.1:%s under [http] in %s, put an HTTPS proxy in front of it, then: "
+		           "%s",
+		           place->port, doctor_settings(facts), doctor_restart(facts));
 	} else if (!place->is_tls) {
 		finding = doctor_find(findings, name, DOCTOR_WARN, "%s is not encrypted: tokens and weights can be read in transit",
 		                      place->name);
@@ -138,8 +144,8 @@ void doctor_judge_network(const struct doctor_facts *facts, struct doctor_findin
 	struct doctor_finding *finding;
 
 	if (facts->are_settings_wrong) {
-		finding = doctor_find(findings, "settings", DOCTOR_FAIL, "the daemon would not start, or not reload, with the "
-		                      "settings that are there now");
+		finding = doctor_find(findings, "settings", DOCTOR_FAIL,
+		                      "the configuration has errors: the daemon would fail to start or reload");
 		doctor_fix(finding, "emad --check-config   # says what is wrong, with files and lines");
 	}
 	if (facts->settings_doubt[0]) {
@@ -147,8 +153,10 @@ void doctor_judge_network(const struct doctor_facts *facts, struct doctor_findin
 		doctor_fix(finding, "emad --check-config   # lists all such lines");
 	}
 	if (facts->token_owner[0])
-		doctor_find(findings, "token owners", DOCTOR_OK, "token '%s' maps to no user of the daemon's host, and its models belong "
-		            "to it alone: a job with ranks there as well needs user=USER at the end of its line in token-file=",
+		doctor_find(findings, "token owners", DOCTOR_OK,
+		            "token '%s' maps to no user of the daemon's host, so local processes cannot share its "
+		            "models. If a job has both local and remote ranks, add user=USER to the token's line in "
+		            "token-file=",
 		            facts->token_owner);
 	if (!facts->has_settings)
 		return;

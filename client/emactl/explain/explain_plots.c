@@ -153,9 +153,11 @@ int explain_plot(const struct schedule *schedule, FILE *stream)
 
 	if (!weights)
 		return -ENOMEM;
-	fprintf(stream, "The decay at each call that does something:\n\n");
+	fprintf(stream, "The decay at each call that changes the EMA:\n\n");
 	decay_plot(schedule, stream);
-	fprintf(stream, "\nWhat the EMA is made of after %s calls, the newest push at the left:\n\n", grouped(WINDOW_CALLS).text);
+	fprintf(stream,
+	        "\nHow much each push contributes to the EMA after %s calls (newest at the left):\n\n",
+	        grouped(WINDOW_CALLS).text);
 	for (int i = 0; i <= WINDOW_CALLS; i++)
 		age += i * weights[i];
 	window_plot(weights, stream);

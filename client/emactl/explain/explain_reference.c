@@ -126,15 +126,15 @@ static void common_write(void)
 		printf("| `%s` | %s | %s | %s |\n", keys[i].name, explain_range(&keys[i]).text,
 		       keys[i].words ? "" : explain_default(&keys[i]).text, keys[i].text);
 	}
-	printf("\nAt a decay of 0.9999 an EMA in float32 stalls within a relative 3e-4 of constant\n"
-	       "weights, because each further move would be less than half of its last bit. `precision=f64` is for\n"
-	       "decays as near to 1 as that.\n\n"
+	printf("\nWith a decay of 0.9999, a float32 EMA stops moving once it is within 0.03%% of the weights,\n"
+	       "because smaller updates are lost to rounding. Use `precision=f64` if that matters.\n\n"
 	       "EMAs of bfloat16 and float16 weights are kept in float32. PyTorch's classes keep them in the\n"
-	       "type of the weights, where at a decay of 0.9999 each move is less than half of the last bit: such an\n"
+	       "type of the weights, where at a decay of 0.9999 updates are lost to rounding, so that the\n"
 	       "EMA stalls. To get their values bit for bit, set `precision=model`. It rounds after each\n"
 	       "operation as they do, and takes up to three times as long.\n\n"
 	       "The forms, with `s` the EMA and `x` the weights:\n\n"
-	       "| form | computes | |\n|---|---|---|\n");
+	       "| form | computes | |\n"
+	       "|---|---|---|\n");
 	for (enum schedule_form form = FORM_LERP; form <= FORM_LAST; form++)
 		printf("| `%s` | `%s` | %s |\n", schedule_form_name(form), explain_form(form),
 		       form == FORM_MUL_ADD ? "in float32 bit-exact with the loop in PyTorch"
@@ -156,7 +156,7 @@ static void scaling_write(const struct schedule_kind *kinds, size_t count)
 	       "far back in samples as before (`K` may be below 1). For `K` = 8 it makes %s of a `decay` of 0.9999, and\n"
 	       "%s of a `tau` of 2000.\n\n",
 	       format_real(pow(.9999, 8), 6).text, format_real(2000. / 8, 6).text);
-	printf("Of some it says why that is not always possible, or not needed: ");
+	printf("These schedules cannot always be scaled, or need no scaling, and the command says why: ");
 	for (size_t i = 0; i < count; i++) {
 		if (kinds[i].is_scalable && kinds[i].scale_key < 0)
 			continue;

@@ -20,22 +20,22 @@ static const char *scale_reason(const struct schedule_kind *kind, const struct s
 	case SCALE_NONE:
 		break;
 	case SCALE_DECAY:
-		return "weight of the old EMA: K small steps in one are value^K";
+		return "a decay: scaled to value^K";
 	case SCALE_WEIGHT:
-		return "weight of the new value: K small steps in one are 1-(1-value)^K";
+		return "a momentum (1 - decay): scaled to 1-(1-value)^K";
 	case SCALE_LENGTH:
-		return "a length in calls or steps: a K-th";
+		return "a length in calls or steps: divided by K";
 	case SCALE_RAMP:
-		return "length of a warm-up by a power: value*K^(1/power-1)";
+		return "the length of a power-law warm-up: scaled to value*K^(1/power-1)";
 	}
 	if (kind->spans_steps)
-		return "stays: a part of the run, or in the unit of the step, which is samples";
+		return "stays: it is a fraction of the run, or counts samples";
 	if (key->words || (key->is_integer && key->minimum == 0 && key->maximum == 1))
 		return "stays: a choice";
 	if (key->is_integer)
-		return key->minimum > 0 ? "stays: what happens every so often is scaled instead"
+		return key->minimum > 0 ? "stays: it is an interval, and the decay is scaled instead"
 					: "stays: not part of the EMA";
-	return "stays: it is no length and no weight";
+	return "stays: it does not depend on the batch size";
 }
 
 /* Scales a profile's schedule, and the decays of its rules. */
@@ -189,11 +189,12 @@ int explain_scale(const struct emactl *emactl, const struct profile *profile, do
 	table_cell(table, TABLE_HEAD, "scaled");
 	table_cell(table, TABLE_GOOD, "%s", after);
 	table_cell(table, TABLE_HEAD, "K");
-	table_cell(table, TABLE_PLAIN, "%s: each call counts as that many times the samples",
+	table_cell(table, TABLE_PLAIN, "%s: each call covers that many times as many samples",
 		   format_real(factor, 12).text);
 	if (strcmp(before, after) == 0) {
 		table_cell(table, TABLE_HEAD, "%s", "");
-		table_cell(table, TABLE_PLAIN, "nothing changes: the EMA reaches as far back in samples as it is");
+		table_cell(table, TABLE_PLAIN,
+		           "nothing changes: this schedule already averages over the same number of samples");
 	}
 	code = table_print(table, stdout, emactl->is_colour);
 	table_destroy(table);

@@ -102,8 +102,8 @@ static int tensor_check(const struct average_tensor *tensor, const struct weight
 
 	if (as->foreign || (from->dtype != as->dtype && !(dtype_is_float(from->dtype) && dtype_is_float(as->dtype))))
 		return reason_set(reason, STATUS_EARGUMENT,
-		                  "tensor '%.*s' is of dtype %s in %s, and of %s in the EMA: pass a directory whose weights are not "
-		                  "quantized",
+		                  "tensor '%.*s' has dtype %s in %s, but %s in the EMA: pass a directory whose "
+		                  "weights are not quantized",
 		                  name_bytes, as->name, safetensors_dtype_name(as), input_file_name(folder->path),
 		                  dtype_name(from->dtype));
 	if (!has_shape(from, as))
@@ -360,7 +360,7 @@ static int ending_match(struct search *search, struct average_tensor *tensor, co
 	if (!alike)
 		return 0;
 	return reason_set(&search->reason, STATUS_EARGUMENT,
-	                  "tensor '%.*s' of %s may be '%.*s' of the EMA, but their names and shapes leave that open: export without "
+	                  "cannot tell whether tensor '%.*s' of %s corresponds to '%.*s' of the EMA: export without "
 	                  "--like, and load that file into the trained model",
 	                  name_bytes, saved, input_file_name(search->folder->path), sentence_name_bytes(alike->name), alike->name);
 }

@@ -330,10 +330,11 @@ static void left_out_describe(struct job *job, const struct left_out *left_out)
 		used += (size_t)snprintf(names + used, sizeof(names) - used, "%s'%.80s'", i == 0 ? "" : i == 1 ? ", then " : ", ",
 		                         left_out->names[i]);
 	snprintf(job->result.warning, sizeof(job->result.warning),
-	         "tensors of the EMA that %s does not have were skipped: %u, the first is %s. To keep them, %s",
+	         "%s lacks %u tensors of the EMA, such as %s, so they were skipped. To keep them, %s",
 	         input_file_name(job->like->path), left_out->count, names,
-	         weights_folder_advice(job->like, "give --like a directory that has them, as the trained model's save_pretrained "
-	                                          "may write one, or export without --like"));
+	         weights_folder_advice(job->like,
+	                               "pass --like a directory written by the trained model's save_pretrained, or "
+	                               "export without --like"));
 }
 
 /* Finds the average's tensors for the folder, or for the components of a pipeline, and counts them. */
@@ -369,7 +370,9 @@ static int tensors_match(struct job *job, uint32_t *ret_count, struct reason *re
 		}
 	}
 	if (copied)
-		snprintf(job->result.note, sizeof(job->result.note), "copied from %s, because the EMA does not have them: %u of %u tensors, such as '%.120s'",
+		snprintf(job->result.note, sizeof(job->result.note),
+		         "some tensors were copied from %s, because the EMA does not have them: %u of %u, such as "
+		         "'%.120s'",
 		         input_file_name(job->like->path), copied_count, *ret_count, copied);
 	if (left_out.count > 0)
 		left_out_describe(job, &left_out);

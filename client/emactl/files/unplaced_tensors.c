@@ -33,8 +33,8 @@ static int refuse(const char *path, const char *saved, const json_t *endings, st
 	const char *averaged = json_string_value(json_object_get(endings, saved));
 
 	return reason_set(reason, STATUS_EARGUMENT,
-			  "tensor '%.*s' of %s may be '%.*s' of the EMA, which emactl cannot write there: export "
-			  "without --like, and load that file into the trained model",
+			  "tensor '%.*s' of %s seems to correspond to '%.*s' of the EMA, but emactl cannot write it "
+			  "into that file: export without --like, and load the result into the trained model",
 			  sentence_name_bytes(saved), saved, input_file_name(path), sentence_name_bytes(averaged),
 			  averaged);
 }

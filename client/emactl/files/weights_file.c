@@ -110,7 +110,9 @@ int weights_file_end(struct weights_file *file, const struct safetensors_metadat
 	int code;
 
 	if (need > file->room_bytes || file->room_bytes > SAFETENSORS_HEADER_BYTES_MAX)
-		return reason_set(reason, STATUS_ELIMIT, "the header of %s has %" PRIu64 " bytes, and room for %" PRIu64 " of at most %d",
+		return reason_set(reason, STATUS_ELIMIT,
+		                  "the safetensors header of %s is too large (%" PRIu64 " bytes, %" PRIu64 " "
+		                  "reserved; the limit is %d)",
 		                  file->name, need, file->room_bytes, SAFETENSORS_HEADER_BYTES_MAX);
 	code = safetensors_header_create(&contents, file->room_bytes, &header);
 	if (code)

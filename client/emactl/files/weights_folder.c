@@ -89,7 +89,9 @@ static int parts_by_index(struct weights_folder *folder, const json_t *index, st
 		const char *name = json_string_value(value);
 
 		if (!code && (!name || !name_ends(name, SUFFIX) || strchr(name, '/')))
-			code = reason_set(reason, STATUS_ECORRUPT, "%s/%s: tensor '%.80s' is in no safetensors file beside it",
+			code = reason_set(reason, STATUS_ECORRUPT,
+			                  "%s/%s lists tensor '%.80s', but no safetensors file in that directory has "
+			                  "it",
 			                  input_file_name(folder->path), folder->index, key);
 		if (!code)
 			names[used++] = name;

@@ -141,7 +141,9 @@ static int engine_tell(struct engine *engine, const struct version *newest, int6
 		if (!engine->has_begun)
 			code = pull(engine, 0, deadline_ms, reason);
 		if (code == -ENOENT)
-			reason_set(reason, code, "%s:%s%s answered 404: this SGLang loads no deltas, so notify %s instead", engine->url.host,
+			reason_set(reason, code,
+			           "%s:%s%s answered 404: this SGLang cannot load deltas, so notify %s instead",
+			           engine->url.host,
 			           engine->url.port, PATHS[ENGINE_PULLS], PATHS[ENGINE_FROM_DISK]);
 		engine->has_begun = !code;
 		if (!code)
@@ -231,12 +233,14 @@ static int engine_init(struct engine *engine, const char *url, struct reason *re
 	while (!code && engine->kind < ENGINE_KIND_COUNT && strcmp(engine->url.path, PATHS[engine->kind]) != 0)
 		engine->kind++;
 	if (!code && engine->kind == ENGINE_KIND_COUNT)
-		code = reason_set(reason, STATUS_EARGUMENT, "'%.100s' asks for '%.40s', and %s, %s and %s are known", url, engine->url.path,
+		code = reason_set(reason, STATUS_EARGUMENT,
+		                  "the engine URL '%.100s' has an unknown option '%.40s'; expected %s, %s or %s",
+		                  url, engine->url.path,
 		                  PATHS[0], PATHS[1], PATHS[2]);
 	if (!code && engine->kind == ENGINE_PULLS &&
 	    (strncmp(engine->url.query, LOCAL, strlen(LOCAL)) != 0 || engine->url.query[strlen(LOCAL)] != '/'))
-		code = reason_set(reason, STATUS_EARGUMENT, "'%.100s' does not say where the engine keeps its copy: add '?%s/PATH'", url,
-		                  LOCAL);
+		code = reason_set(reason, STATUS_EARGUMENT,
+		                  "'%.100s' lacks the engine's local weights directory: add '?%s/PATH'", url, LOCAL);
 	return code;
 }
 

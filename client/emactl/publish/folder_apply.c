@@ -78,13 +78,15 @@ static int difference_check(const struct weights_folder *folder, uint64_t number
 	if (strcmp(fact(folder, "delta_encoding"), "xor") != 0 || strcmp(fact(folder, "compression_format"), "zstd") != 0 ||
 	    !checksum_parse(fact(folder, "checksum_format"), &kind))
 		return reason_set(reason, STATUS_ECORRUPT,
-		                  "%s is encoded as '%.20s', compressed as '%.20s' and has checksums as '%.20s': apply reads xor, zstd, and "
-		                  "xxh3-128 or adler32",
+		                  "%s has an unsupported format (encoding '%.20s', compression '%.20s', checksums "
+		                  "'%.20s'): apply reads xor, zstd, and xxh3-128 or adler32",
 		                  folder->path, fact(folder, "delta_encoding"), fact(folder, "compression_format"),
 		                  fact(folder, "checksum_format"));
 	if (strtoull(fact(folder, "version"), NULL, 10) != number || strtoull(fact(folder, "base_version"), NULL, 10) != number - 1)
-		return reason_set(reason, STATUS_ECORRUPT, "%s says that it is version '%.20s' and built on '%.20s'", folder->path,
-		                  fact(folder, "version"), fact(folder, "base_version"));
+		return reason_set(reason, STATUS_ECORRUPT,
+		                  "the name of %s does not match its metadata (version '%.20s', based on version "
+		                  "'%.20s')",
+		                  folder->path, fact(folder, "version"), fact(folder, "base_version"));
 	return 0;
 }
 
@@ -96,7 +98,7 @@ static void number_missing(const char *published, uint64_t number, struct reason
 
 	if (published_newest(published, &newest, &ignored) == 0 && number != newest)
 		reason_set(reason, -ENOENT, "%s has no version %" PRIu64 ": it %s; the newest is %" PRIu64, published, number,
-		           number < newest ? "was removed" : "is still to come", newest);
+		           number < newest ? "was removed" : "is not published yet", newest);
 }
 
 /*
@@ -228,8 +230,8 @@ static int chunks_write(struct apply *apply, struct weights_file *file, struct i
 			code = weights_file_write(file, apply->chunk, bytes, reason);
 		apply->done_bytes += bytes;
 		if (!code && apply->progress && apply->progress(apply->context, apply->done_bytes, apply->total_bytes))
-			code = reason_set(reason, -ECANCELED, "it was stopped after %" PRIu64 " of %" PRIu64 " bytes", apply->done_bytes,
-			                  apply->total_bytes);
+			code = reason_set(reason, -ECANCELED, "stopped after %" PRIu64 " of %" PRIu64 " bytes",
+			                  apply->done_bytes, apply->total_bytes);
 	}
 	return code;
 }

@@ -55,7 +55,7 @@ int http_url_parse(const char *text, struct http_url *ret_url, struct reason *re
 	if (*at == ':') {
 		bytes = strspn(++at, "0123456789");
 		if (bytes == 0 || bytes >= sizeof(url.port) || !strchr("/?", at[bytes]))
-			return reason_set(reason, STATUS_EARGUMENT, "'%.100s' has no number as its port", text);
+			return reason_set(reason, STATUS_EARGUMENT, "'%.100s' has an invalid port number", text);
 		snprintf(url.port, sizeof(url.port), "%.*s", (int)bytes, at);
 		at += bytes;
 	}
@@ -191,7 +191,8 @@ int http_post(const struct http_url *url, const char *path, const char *token, c
 		explicit_bzero(request, strlen(request));
 	free(request);
 	if (code == -ETIMEDOUT)
-		return reason_set(reason, code, "%s:%s%s has not answered in full within %.3g s: --notify-timeout allows more",
+		return reason_set(reason, code,
+		                  "%s:%s%s has not answered in full within %.3g s: raise --notify-timeout",
 		                  url->host, url->port, path, (double)(wait_now_ms() - began_ms) / 1000);
 	if (code)
 		return reason_set(reason, code, "%s:%s%s: %s", url->host, url->port, path, strerrordesc_np(-code));

@@ -6,6 +6,7 @@
 #include "client/emactl/files/new_folder.h"
 #include "client/emactl/files/weights_folder.h"
 #include "proto/system/filesystem.h"
+#include "proto/util/shell_word.h"
 
 #include <dirent.h>
 #include <errno.h>
@@ -99,7 +100,9 @@ int published_newest(const char *path, uint64_t *ret_number, struct reason *reas
 	if (count > 0)
 		*ret_number = numbers[count - 1];
 	else
-		code = reason_set(reason, -ENOENT, "%s holds no published version: 'emactl publish --to %s' writes them", path, path);
+		code = reason_set(reason, -ENOENT,
+		                  "%s holds no published version: 'emactl publish --to %s' writes them", path,
+		                  shell_word(path).text);
 	free(numbers);
 	return code;
 }
@@ -120,7 +123,8 @@ int published_open(const char *path, struct published *ret_published, struct rea
 	if (published.lock < 0)
 		code = published_errno(path, "create files", reason);
 	else if (filesystem_lock(published.lock, LOCK_EX | LOCK_NB) < 0)
-		code = errno == EWOULDBLOCK ? reason_set(reason, -EBUSY, "another emactl publishes into %s", path)
+		code = errno == EWOULDBLOCK ? reason_set(reason, -EBUSY,
+		                                         "another emactl is already publishing into %s", path)
 		                            : published_errno(path, "lock a file", reason);
 	else if (pread(published.lock, text, sizeof(text) - 1, 0) < 0)
 		code = published_errno(path, "read", reason);

@@ -4,6 +4,7 @@
 #include "client/emactl/requests/archived.h"
 
 #include "client/emactl/requests/fields.h"
+#include "proto/util/shell_word.h"
 
 #include <stdio.h>
 #include <string.h>
@@ -39,7 +40,9 @@ static int row_choose(const struct emactl *emactl, const json_t *history, const 
 	if (!found && id_matches(json_object_get(history, "run"), typed))
 		return output_error(emactl, EMAD_ENOVERSION, "%s is the current run of '%s', not an archived one", typed, model);
 	if (!found)
-		return output_error(emactl, EMAD_ENOVERSION, "'%s' has no archived run %s; 'emactl history %s' lists them", model, typed, model);
+		return output_error(emactl, EMAD_ENOVERSION,
+		                    "'%s' has no archived run %s; 'emactl history %s' lists them", model, typed,
+		                    shell_word(model).text);
 	*ret_row = json_incref(found);
 	return 0;
 }
@@ -55,7 +58,7 @@ static int row_find(const struct emactl *emactl, struct emad_client *client, con
 
 	if (digits < PREFIX_DIGITS_MIN || digits > RUN_ID_DIGITS || strspn(typed, "0123456789abcdefABCDEF") != digits)
 		return output_error(emactl, EMAD_EARGUMENT, "--run takes an id from 'emactl history %s', or at least its first %d digits",
-		                    model, PREFIX_DIGITS_MIN);
+		                    shell_word(model).text, PREFIX_DIGITS_MIN);
 	code = emad_runs_json(client, model, emactl->timeout_ms, &json);
 	if (code)
 		return output_library_error(emactl, code);
@@ -102,7 +105,7 @@ int archived_version_find(const struct emactl *emactl, struct emad_client *clien
 		snprintf(ret_version->profile, sizeof(ret_version->profile), "%s", profile ? profile : "");
 	} else if (score) {
 		status = output_error(emactl, EMAD_ENOVERSION, "run %s of '%s' has no version with a best %s; 'emactl history %s' lists its scores",
-		                      typed, model, score, model);
+		                      typed, model, score, shell_word(model).text);
 	} else {
 		status = output_error(emactl, EMAD_ENOVERSION, "run %s of '%s' has no checkpoint that can be read", typed, model);
 	}

@@ -4,6 +4,7 @@
 #include "client/emactl/requests/best.h"
 
 #include "client/emactl/requests/fields.h"
+#include "proto/util/shell_word.h"
 
 #include <stdio.h>
 
@@ -27,13 +28,16 @@ int best_find(const struct emactl *emactl, struct emad_client *client, const cha
 		snprintf(ret_best->model, sizeof(ret_best->model), "%s", kept);
 		snprintf(ret_best->profile, sizeof(ret_best->profile), "%s", profile);
 	} else if (fallback) {
-		status = output_error(emactl, EMAD_ENOVERSION, "the version of '%s' with the best %s is not on disk; the best that is can be read "
-		                      "as the model '%s'", model, name, fallback);
+		status = output_error(emactl, EMAD_ENOVERSION,
+		                      "the version of '%s' with the best %s is not on disk; the best one on disk is "
+		                      "'%s'",
+		                      model, name, fallback);
 	} else if (json_is_object(best)) {
 		status = output_error(emactl, EMAD_ENOVERSION, "the version of '%s' with the best %s is not on disk; 'emactl scores' has its step",
 		                      model, name);
 	} else {
-		status = output_error(emactl, EMAD_ENOVERSION, "'%s' has no best %s; 'emactl scores %s' lists them all", model, name, model);
+		status = output_error(emactl, EMAD_ENOVERSION, "'%s' has no best %s; 'emactl scores %s' lists them all",
+		                      model, name, shell_word(model).text);
 	}
 	json_decref(answer);
 	return status;

@@ -61,8 +61,8 @@ static int directories_take(const struct emactl *emactl, const json_t *directori
 			return output_error(emactl, EMAD_EMEMORY, "not enough memory for a path");
 	if (snapshots->path_count == 0)
 		return output_error(emactl, -ENOENT,
-				    "there is no snapshot of a profile of schedule power in this run of %s: wait "
-				    "for the first, train with posthoc=1000, or say where others are with --from DIR",
+				    "this run of %s has no post-hoc snapshots yet: wait for the first, train with "
+				    "posthoc=1000, or pass their directory with --from DIR",
 				    snapshots->model);
 	return 0;
 }
@@ -85,14 +85,15 @@ static void stored_ask(struct emactl *emactl, struct snapshots *snapshots)
 int snapshots_find(struct emactl *emactl, const char *from, bool are_files, struct snapshots *snapshots)
 {
 	if (are_files && from)
-		return output_error(emactl, EMAD_EARGUMENT, "with --files the arguments say where the snapshots are: omit --from");
+		return output_error(emactl, EMAD_EARGUMENT, "--files and --from cannot be combined: omit --from");
 	if (are_files) {
 		snapshots->paths = (const char *const *)emactl->arguments;
 		snapshots->path_count = emactl->argument_count;
 		return 0;
 	}
 	if (emactl->argument_count > 1)
-		return output_error(emactl, EMAD_EARGUMENT, "%s takes one MODEL, '%s' is one too many; with --files the arguments are files",
+		return output_error(emactl, EMAD_EARGUMENT,
+		                    "%s takes one MODEL, but also got '%s'; to pass snapshot files, use --files",
 		                    emactl->command->name, emactl->arguments[1]);
 	snapshots->model = emactl->arguments[0];
 	if (!from) {

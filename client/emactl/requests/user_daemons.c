@@ -10,6 +10,7 @@
 #include "client/connection/own_daemon.h"
 #include "client/connection/state_directory.h"
 #include "proto/system/user_settings.h"
+#include "proto/util/shell_word.h"
 
 static int row_add(void *rows, const struct neighbour *neighbour)
 {
@@ -87,5 +88,5 @@ void user_daemons_former_note(const struct emactl *emactl)
 	if (user_daemons_former_find(emactl, former))
 		output_note(emactl,
 			    "the former state directory still has runs: 'EMAD_STATE_DIR=%s emactl list' shows them",
-			    former);
+			    shell_word(former).text);
 }

@@ -162,9 +162,12 @@ int model_or_file_check_whole(const struct emactl *emactl, struct emad_view *vie
 
 	if (will_part_do || count == 1)
 		return 0;
-	return output_error(emactl, EMAD_EMANIFEST, "this daemon has only a shard of '%s', that of node %d of %d: --socket URL,URL with "
-	                    "the addresses of all their daemons reads all shards%s", model, node, count,
-	                    strcmp(emactl->command->name, "publish") == 0 ? "" : ", and --part this one");
+	return output_error(emactl, EMAD_EMANIFEST,
+	                    "this daemon has only a shard of '%s' (node %d of %d): to read the whole model, list all "
+	                    "nodes' daemons with --socket URL,URL%s",
+	                    model, node, count,
+	                    strcmp(emactl->command->name, "publish") == 0 ? ""
+	                                                                  : "; to read only this shard, pass --part");
 }
 
 void model_or_file_close(struct model_or_file *operand)

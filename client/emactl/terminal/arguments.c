@@ -93,7 +93,7 @@ static int unknown_option(const struct emactl *emactl, const struct getopt_table
 		matches += strncmp(name, tables->names[i], strlen(name)) == 0;
 	nearest = nearest_close(name, tables->names);
 	if (matches > 1)
-		return output_error(emactl, EMAD_EARGUMENT, "option '--%s' may mean several; '--%s' is one of them",
+		return output_error(emactl, EMAD_EARGUMENT, "option '--%s' is ambiguous; did you mean '--%s'?",
 		                    name, nearest);
 	if (nearest)
 		return output_error(emactl, EMAD_EARGUMENT, "unknown option '--%s'; did you mean '--%s'?", name,
@@ -188,7 +188,8 @@ int arguments_parse(struct emactl *emactl, int argc, char **argv, int *ret_index
 			*place = optarg ? optarg : "";
 		}
 		if (option->is_repeated && emactl->repeated_count == REPEATED_COUNT_MAX)
-			return output_error(emactl, EMAD_EARGUMENT, "--%s can be given %d times", option->name, REPEATED_COUNT_MAX);
+			return output_error(emactl, EMAD_EARGUMENT, "--%s can be given at most %d times", option->name,
+			                    REPEATED_COUNT_MAX);
 		if (option->is_repeated)
 			emactl->repeated[emactl->repeated_count++] = optarg;
 	}

@@ -248,7 +248,8 @@ static void checkpoint_verify(struct walk *walk, const char *path, const struct 
 		strcpy(at.model, summary.model);
 		at.name = summary.name;
 		if (name && generation_compare(name, &summary.name) != 0)
-			at.code = reason_set(&at.reason, STATUS_ECORRUPT, "its manifest.json is that of another checkpoint");
+			at.code = reason_set(&at.reason, STATUS_ECORRUPT,
+			                     "its manifest.json belongs to another checkpoint");
 	}
 	for (uint32_t i = 0; at.has_facts && i < summary.file_count; i++) {
 		struct reason reason = {""};

@@ -91,7 +91,9 @@ void evaluation_check(const struct evaluation *evaluation, const struct placehol
 		if (placeholders->value)
 			used += (size_t)snprintf(names + used, sizeof(names) - used, "%s{%s}",
 			                         used == 0 ? "" : placeholders[1].name ? ", " : " and ", placeholders->name);
-	evaluation_warn(evaluation, "--exec: %.*s stays as it is: there are %s", (int)bytes, missed, names);
+	evaluation_warn(evaluation,
+	                "--exec: %.*s is not a placeholder, and is left unchanged; the placeholders are %s",
+	                (int)bytes, missed, names);
 }
 
 bool evaluation_is_lower(const struct evaluation *evaluation, const struct metric *metric, const json_t *scores)
@@ -104,7 +106,9 @@ bool evaluation_is_lower(const struct evaluation *evaluation, const struct metri
 	if (known)
 		return json_is_true(known);
 	if (guess == SCORE_UNKNOWN)
-		evaluation_warn(evaluation, "assuming that higher is better for %s; say --score '%s=min' or '%s=max'", metric->name,
+		evaluation_warn(evaluation,
+		                "assuming that higher is better for %s; to choose, pass --score '%s=min' or '%s=max'",
+		                metric->name,
 		                metric->name, metric->name);
 	return guess == SCORE_LOWER;
 }
@@ -165,8 +169,8 @@ static void metric_read(const struct evaluation *evaluation, struct metric *metr
 	else
 		evaluation_warn(
 			evaluation,
-			"the value of %s is a guess; took %s from the line '%.*s'. Give --score the whole label, or "
-			"TASK/NAME for one row or key of several, or print it once as '%s: VALUE'",
+			"the value of %s is a guess; took %s from the line '%.*s'. To be exact, pass --score the full "
+			"label or TASK/NAME, or print the metric once as '%s: VALUE'",
 			metric->name, format_real(found.value, DIGITS).text, shown, line, metric->name);
 }
 

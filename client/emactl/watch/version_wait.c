@@ -100,7 +100,8 @@ static int profiles_take(struct version_wait *versions, const char *text)
 	versions->profiles[0] = text ? at : NULL;
 	versions->profile_count = 1;
 	if (strchr(at, ',') && !versions->takes_profiles)
-		return output_error(versions->emactl, EMAD_EARGUMENT, "'%s': one profile at a time; 'emactl watch --score' takes several", text);
+		return output_error(versions->emactl, EMAD_EARGUMENT,
+		                    "'%s' names several profiles, which only 'emactl watch --score' accepts", text);
 	while ((at = strchr(at, ','))) {
 		*at++ = '\0';
 		if (versions->profile_count == PROFILE_COUNT_MAX)
@@ -207,12 +208,15 @@ int version_wait_begin(struct version_wait *versions, const struct emactl *emact
 	if (status)
 		return status;
 	if (code == NOTHING_NEW)
-		return output_error(emactl, EMAD_ETIMEOUT, "no new version of %s has come within --timeout. Pass a longer one, or "
-				    "leave out --only-new to take the newest that there is", versions->model);
+		return output_error(emactl, EMAD_ETIMEOUT,
+		                    "no new version of %s appeared within --timeout. Pass a longer one, or leave out "
+		                    "--only-new to take the latest existing version",
+		                    versions->model);
 	if (code && code != EMAD_ENOVERSION && code != EMAD_EREVOKED) {
 		status = output_library_error(emactl, code);
 		if (is_absent(code) && !emactl->is_timeout_given)
-			output_note(emactl, "with --timeout SECONDS this command may be started before the training job");
+			output_note(emactl,
+			            "to wait for a training job that has not started yet, pass --timeout SECONDS");
 		return status;
 	}
 	if (versions->takes_last && !told && versions->since_us == 0)

@@ -301,7 +301,10 @@ class Client(Connection):
 
         if run is not None:
             if step is not None or min_step is not None:
-                raise ArgumentError("step and min_step do not go with run: an archived run is read at its last step, or with best")
+                raise ArgumentError(
+                    "step and min_step cannot be combined with run=: only the last or the best version of an archived "
+                    "run can be opened"
+                )
             stored = _runs.find_version(self._runs_of(model, timeout), run, best)
             if best is not None and stored.profile is not None:
                 _scores.log_best(model, best, stored.profile, profile)
@@ -413,9 +416,9 @@ class Client(Connection):
         """
         every = count_number(every, "every")
         if every < 1:
-            raise ValueError("every is 0; a version can be due at each step at most: 1")
+            raise ValueError("every is 0; it must be at least 1")
         if not (profile is None or isinstance(profile, str) or score):
-            raise ValueError("several profiles need score=True: each version then stays until it was evaluated in all of them")
+            raise ValueError("watching several profiles needs score=True")
         until = None if until_step is None else step_number(until_step)
         texts = tensors if tensors is None or isinstance(tensors, str) else list(tensors)
         daemons = self.nodes or (self,)
@@ -741,7 +744,7 @@ class Client(Connection):
             flags = sum(flag for flag, is_chosen in choices.items() if is_chosen)
             self._call(self._library.emad_rollback, name, step_number(step or 0), flags, milliseconds(timeout), byref(found))
         elif dry_run or before_change:
-            raise ArgumentError("dry_run and before_change go with a step, not with a run")
+            raise ArgumentError("dry_run and before_change can be used only with step=, not with an archived run")
         else:
             self._call(self._library.emad_rollback_run, name, _library.text(run, "run"), milliseconds(timeout), byref(found))
         return RolledBack(
@@ -822,7 +825,9 @@ class Client(Connection):
         self.close()
 
     def __reduce__(self) -> str:
-        raise TypeError(f"{self!r} cannot be copied or pickled: make one of the same url in the other process")
+        raise TypeError(
+            f"{self!r} cannot be copied or pickled: create a new Client with the same url in the other process"
+        )
 
     def __repr__(self) -> str:
         return f"<emad.Client {self.url or 'default'}{': closed' if self._link.is_closed else ''}>"
@@ -838,7 +843,7 @@ def tell_overflow(exported: Exported, model: str, dtype: Optional[str], path: Un
     """Warns of values that are too large for a file's dtype."""
     if exported.overflow_count:
         warn(
-            f"{exported.overflow_count} values of '{model}' are too large for {dtype} and are "
+            f"{exported.overflow_count} values of '{model}' are too large for {dtype} and became "
             f"{'448' if dtype == 'F8_E4M3' else 'infinite'} in {os.fspath(path)!r}, the first of them in tensor "
             f"'{exported.overflow_tensor}'"
         )

@@ -109,8 +109,8 @@ class Link:
         """Returns the C library's client for one call. Do not keep it, because that would delay close()."""
         if self._node_count and not self.is_closed:
             raise ArgumentError(
-                f"this client reads what {self._node_count} daemons average together, by view(), watch(), export() and "
-                "scores(). For all else ask one of .nodes"
+                f"a client of {self._node_count} daemons supports only view(), watch(), export() and scores(). For "
+                "other calls, use one of the clients in .nodes"
             )
         if self.is_closed or (pointer := self.handle.pointer) is None:
             raise ClosedError("the client is closed")
@@ -121,7 +121,7 @@ class Link:
         with self._lock:
             if self.is_closed:
                 opened.close()
-                raise ClosedError("the client was closed meanwhile")
+                raise ClosedError("the client was closed during this call")
             self._opened.add(opened)
 
     def json(self, function: Any, arguments: tuple[Any, ...], timeout: float | None) -> Any:

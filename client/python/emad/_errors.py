@@ -9,6 +9,7 @@ from __future__ import annotations
 import builtins
 import errno as errnos
 import os
+import re
 from typing import Optional
 
 
@@ -190,6 +191,14 @@ _CLASSES = {
 }  # fmt: skip
 
 
+def as_python(message: str) -> str:
+    """Quotes the values in the daemon's advice, as in resume="adapt", so that they can be pasted into a script.
+
+    The daemon cannot do this itself, because clients of emad 0.1 search its messages for `resume=adapt`.
+    """
+    return re.sub(r"(?<!\S)(resume|rewind)=(adapt|auto|never|back|continue)\b", r'\1="\2"', message)
+
+
 def error_from(code: int, name: str, sentence: str, reason: str = "") -> Error:
     """The exception for a code. name, sentence and reason as the library gives them."""
     if code == -errnos.ENOMEM:
@@ -199,7 +208,7 @@ def error_from(code: int, name: str, sentence: str, reason: str = "") -> Error:
         sentence = sentence or os.strerror(-code)
     else:
         kind = _CLASSES.get(code, InternalError)
-    error = kind(sentence or name)
+    error = kind(as_python(sentence) or name)
     error.code = code
     error.name = name
     error.reason = reason

@@ -37,7 +37,10 @@ def lacks_of(metadata: Mapping[str, str], show: Callable[[], Mapping[str, Any]])
     has_no_buffers = bool(specification) and drops_buffers(specification)
     if has_no_buffers or ";drop=" in specification:
         names = [row["name"] for row in show()["tensors"] if row["entries"].get(metadata["emad.profile"]) == "drop"]
-        why = f"the profile '{specification}' drops them" + ", and its schedule holds no buffers" * has_no_buffers
+        why = (
+            f"the profile '{specification}' drops them"
+            + ", because its schedule does not keep buffers" * has_no_buffers
+        )
         found += [{"count": len(names), "first": name, "why": why} for name in names[:1]]
     return list(filter(None, found))
 

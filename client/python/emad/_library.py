@@ -163,7 +163,7 @@ def milliseconds(timeout: Optional[float]) -> int:
     if timeout is None:
         return -1
     if isinstance(timeout, bool) or not isinstance(timeout, (int, float)):
-        raise TypeError(f"timeout is {type(timeout).__name__}; a number of seconds or None is accepted")
+        raise TypeError(f"timeout is {type(timeout).__name__}; expected a number of seconds or None")
     if math.isnan(timeout) or timeout < 0:
         raise ValueError(f"timeout is {timeout} s; it must not be negative")
     return math.ceil(min(timeout * 1000, 2**31 - 1))
@@ -197,13 +197,13 @@ def in_slices(call: Callable[[int], int], timeout: float, failed: Callable[[int]
 def text(value: object, what: str) -> bytes:
     """UTF-8 for the library."""
     if not isinstance(value, str):
-        raise TypeError(f"{what} is {type(value).__name__}; a str is accepted")
+        raise TypeError(f"{what} is {type(value).__name__}; expected a str")
     if "\0" in value:
         raise ValueError(f"{what} contains a NUL character")
     try:
         return value.encode("utf-8", "surrogateescape")
     except UnicodeEncodeError as error:
-        raise ValueError(f"{what} is {value!r}, which has no UTF-8: {error.reason}") from None
+        raise ValueError(f"{what} is {value!r}, which cannot be encoded as UTF-8: {error.reason}") from None
 
 
 def count(typed: str) -> int:

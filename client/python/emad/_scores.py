@@ -52,6 +52,15 @@ def named(view: c_void_p) -> CScore:
     return score
 
 
+def by_name(scores: Any, named: Mapping[str, Any]) -> dict[str, Any]:
+    """Merges the positional and the keyword arguments of a score() method."""
+    if hasattr(scores, "keys"):
+        return {**scores, **named}
+    if scores:
+        raise TypeError(f"score() needs a name for each metric, as in score(accuracy=0.9), but got {scores!r}")
+    return dict(named)
+
+
 def give(versions: Sequence[Version], scores: Mapping[str, Any], lower: Lower) -> None:
     """Sends scores to each daemon that has the version. A rejected score causes only a warning, not an error."""
     values = as_floats(scores)
@@ -83,7 +92,7 @@ def announce(names: Sequence[str], remedy: str) -> None:
         taken = " and ".join(
             f"{word} is better for {listed}" for word, listed in (("lower", lower), ("higher", higher)) if listed
         )
-        _log.info("Going by the name, %s; pass %s to change that", taken, remedy)
+        _log.info("Judging by the metric's name, %s; pass %s to change that", taken, remedy)
     if unknown:
         warn(
             f"assuming that higher is better for {unknown}; pass {remedy} to say which version is the best",
@@ -122,7 +131,7 @@ def log_best(model: str, name: str, profile: str, chosen: str | None) -> None:
     is_surprise = chosen is None and profile == "raw"
     text = ", the weights without an EMA" if is_surprise else ""
     level = logging.WARNING if is_surprise else logging.INFO
-    _log.log(level, "'%s': The best %s is that of the profile '%s'%s", model, name, profile, text)
+    _log.log(level, "'%s': The best %s was scored by the profile '%s'%s", model, name, profile, text)
 
 
 def best_in(scores: Mapping[str, Any], model: str, name: str) -> dict[str, Any]:
@@ -135,7 +144,8 @@ def best_in(scores: Mapping[str, Any], model: str, name: str) -> dict[str, Any]:
     if best["model"] is None:
         kept = best.get("fallback")
         way_out = (
-            f"; the best that is has {name}={kept['value']:g}: view({kept['model']!r}, {kept['profile']!r}) reads it"
+            f"; the best one on disk has {name}={kept['value']:g}: view({kept['model']!r}, {kept['profile']!r}) reads "
+            "it"
             if kept
             else ""
         )
@@ -208,7 +218,7 @@ def _send(version: Version, values: Mapping[str, float], lower: Mapping[str, boo
                     MetricWarning,
                 )
     if failure:
-        warn(f"not all scores of '{version.model}' are kept: {failure}", MetricWarning)
+        warn(f"some scores of '{version.model}' were not saved: {failure}", MetricWarning)
     return kept
 
 

@@ -80,7 +80,7 @@ def posthoc(
     Karras et al., "Analyzing and Improving the Training Dynamics of Diffusion Models", section 3.
     """
     if isinstance(std, bool) or not isinstance(std, (int, float)):
-        raise TypeError(f"std is {type(std).__name__}; a number is accepted")
+        raise TypeError(f"std is {type(std).__name__}; expected a number")
     options = CPosthocOptions(
         std=std,
         step=_step(step),
@@ -177,7 +177,7 @@ def _step(step: Optional[int]) -> int:
     if step is None:
         return 0
     if isinstance(step, bool) or not isinstance(step, int):
-        raise TypeError(f"step is {type(step).__name__}; an int is accepted")
+        raise TypeError(f"step is {type(step).__name__}; expected an int")
     if not 0 < step < 2**64:
         raise ValueError(f"step is {step}; it must be from 1 to {2**64 - 1}")
     return step

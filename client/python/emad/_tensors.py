@@ -165,8 +165,8 @@ def dtype_text(dtype: Any, what: str) -> str:
     is_scalar = numpy is not None and isinstance(dtype, type) and issubclass(dtype, numpy.generic)
     if is_scalar or (numpy is not None and isinstance(dtype, numpy.dtype)):
         found = numpy.dtype(dtype)
-        return found.name if found.isnative else f"{found.name} in foreign byte order"
-    raise TypeError(f"{what} is {dtype!r}; a name such as 'bf16', a torch.dtype or a NumPy dtype is accepted")
+        return found.name if found.isnative else f"{found.name} in non-native byte order"
+    raise TypeError(f"{what} is {dtype!r}; expected a name such as 'bf16', a torch.dtype or a NumPy dtype")
 
 
 class Source:
@@ -179,7 +179,7 @@ class Source:
 
     def __init__(self, name: str, tensor: Any):
         if not isinstance(name, str):
-            raise TypeError(f"a tensor's name is {name!r}, a {type(name).__name__}; a str is accepted")
+            raise TypeError(f"a tensor's name is {name!r}, a {type(name).__name__}; expected a str")
         self.name = name
         self.dtype, self.shape = describe(name, tensor)
         self.bytes = DTYPES[self.dtype][1]
@@ -317,15 +317,15 @@ def describe(name: str, tensor: Any) -> Tuple[str, Tuple[int, ...]]:
         _torch_check(name, tensor)
         long = str(tensor.dtype).rpartition(".")[2]
     elif _is_array(tensor):
-        long = tensor.dtype.name if tensor.dtype.isnative else f"{tensor.dtype.name} in foreign byte order"
+        long = tensor.dtype.name if tensor.dtype.isnative else f"{tensor.dtype.name} in non-native byte order"
     else:
         raise TypeError(
-            f"tensor '{name}' is a {type(tensor).__module__}.{type(tensor).__qualname__}; "
-            "a NumPy array or a torch.Tensor is accepted, and any array with __array__ or __dlpack__"
+            f"tensor '{name}' is a {type(tensor).__module__}.{type(tensor).__qualname__}; expected a NumPy array, a "
+            "torch.Tensor, or any array with __array__ or __dlpack__"
         )
     short = _NAMES.get(long)
     if short is None:
-        raise TypeError(f"tensor '{name}' has dtype {long}; accepted are {', '.join(_NAMES)}")
+        raise TypeError(f"tensor '{name}' has dtype {long}; the supported dtypes are {', '.join(_NAMES)}")
     return short, tuple(tensor.shape)
 
 
@@ -333,14 +333,14 @@ def _torch_check(name: str, tensor: Any) -> None:
     torch = sys.modules["torch"]
     if hasattr(tensor, "to_local"):
         raise TypeError(
-            f"tensor '{name}' is a DTensor: emad.torch.ModelEMA averages sharded models; in a trainer of your own give "
-            "tensor.to_local(), and its place in the whole tensor with pieces="
+            f"tensor '{name}' is a DTensor: use emad.torch.ModelEMA for sharded models, or push tensor.to_local() and "
+            "pass its offset with pieces="
         )
     if is_opaque(tensor):
         raise opaque_error(name, tensor)
     if tensor.layout is not torch.strided or tensor.is_meta or tensor.is_quantized:
         kind = "quantized" if tensor.is_quantized else f"{tensor.layout} on {tensor.device}"
-        raise TypeError(f"tensor '{name}' is {kind}; a dense tensor that has values is accepted")
+        raise TypeError(f"tensor '{name}' is {kind}; expected a dense tensor that has values")
 
 
 def _kind(module: str, name: str) -> Optional[type]:
@@ -386,9 +386,12 @@ def check_names(sources: "list[Source]", tensors: Dict[str, Any]) -> None:
     for source in sources:
         if source.name not in tensors:
             raise ManifestError(
-                f"tensor '{source.name}' was registered, but is not among the {len(tensors)} pushed: {_ADAPT}"
+                f"tensor '{source.name}' was registered, but is missing from the {len(tensors)} pushed tensors: "
+                f"{_ADAPT}"
             )
     known = {source.name for source in sources}
     for name in tensors:
         if name not in known:
-            raise ManifestError(f"tensor '{name}' is pushed, but is not among the {len(sources)} registered: {_ADAPT}")
+            raise ManifestError(
+                f"tensor '{name}' was pushed, but is not among the {len(sources)} registered tensors: {_ADAPT}"
+            )

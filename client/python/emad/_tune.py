@@ -218,8 +218,8 @@ def _directories(model: str, shown: Mapping[str, Any]) -> list[Path]:
         raise error_from(
             -errno.ENOENT,
             "ENOENT",
-            f"there is no snapshot of a profile of schedule power in this run of '{model}': wait for the first, "
-            "train with posthoc=1000, or pass the directory of others as snapshots=",
+            f"this run of '{model}' has no post-hoc snapshots yet: wait for the first, train with posthoc=1000, or "
+            "pass their directory as snapshots=",
         )
     return [Path(directory) for directory in shown["posthoc_dirs"]]
 
@@ -253,8 +253,10 @@ def search(run: Run, objective: Objective, options: CTuneOptions, output: str | 
             title = _title(trial.std, _info(handle))
             check(library.emad_tune_tell(handle, evaluator.value_of(Path(os.fsdecode(path.value)), title)))
             if resumed and not (resumed := _info(handle).resumed_count):
-                warn(f"{title}: the value is not what the interrupted search has stored. The evaluation has changed, so the search "
-                     "starts afresh", MetricWarning)  # fmt: skip
+                warn(
+                    f"{title}: the value differs from the result saved by the interrupted search. The evaluation has "
+                    "changed, so the search starts afresh"
+                , MetricWarning)  # fmt: skip
         info = _info(handle)
         if not info.best:
             raise NoVersionError(f"all {info.trial_count} evaluations have failed; the warnings above say why")

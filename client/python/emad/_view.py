@@ -270,7 +270,7 @@ class View(Mapping):
             TimeoutError: Its disk has made no progress for ten minutes.
             SystemCallError: With errno EACCES, the client lacks the daemon's push permission.
         """
-        _scores.give(self._versions(), {**(scores or {}), **named}, lower)
+        _scores.give(self._versions(), _scores.by_name(scores, named), lower)
 
     def _versions(self) -> List[_scores.Version]:
         """Names the version at each daemon that the view is from, so that scores can be given there."""
@@ -396,8 +396,8 @@ class View(Mapping):
         mark = self._json("emad.attributes", {}).get(MARK, {})
         if mark.get("nodes", 1) > 1:
             raise ManifestError(
-                f"this is one shard of the EMA '{self.model}', that of node {mark['node']} of {mark['nodes']}: emad.Client([...]) with "
-                "the addresses of all their daemons reads all shards, and part=True this one"
+                f"this is one shard of the EMA '{self.model}' (node {mark['node']} of {mark['nodes']}): to read the "
+                "whole model, pass all nodes' daemons to emad.Client([...]); to read only this shard, pass part=True"
             )
         self._may_be_part = True
 
@@ -428,7 +428,7 @@ class View(Mapping):
             found = reading()
         except (ValueError, KeyError, TypeError, AttributeError) as error:
             self.check()  # the daemon may have taken the memory back, and written something else there
-            raise CorruptError(f"the image of '{self.model}' is damaged: {error}") from error
+            raise CorruptError(f"the safetensors data of '{self.model}' is damaged: {error}") from error
         if self._handle is not None:
             self.check()
             self._checked = was_checked
@@ -531,8 +531,8 @@ def _close(library: CDLL, handle: c_void_p, _client: object, held: _Held) -> Non
     # The mapping is not closed: arrays and tensors may lie over it, and the last of them unmaps it.
     if held.keep() and library.emad_view_check(handle) == EMAD_EREVOKED:
         warn(
-            f"tensors of '{held.model}' are used after their view, and the daemon has reclaimed their memory: their values are wrong. "
-            "Copy them sooner, or raise lease-min="
+            f"tensors of '{held.model}' are used after their view was closed, and the daemon has reclaimed their "
+            "memory: their values are wrong. Copy them sooner, or raise lease-min="
         )
     library.emad_view_close(handle)
 
@@ -541,7 +541,7 @@ def _header(image: memoryview) -> memoryview:
     """The JSON in front of an image's tensors."""
     begin = SIZE_BYTES + header_size(image)
     if begin > len(image):
-        raise ValueError(f"its header claims {begin - SIZE_BYTES} bytes of {len(image)}")
+        raise ValueError(f"its header claims {begin - SIZE_BYTES} bytes, but there are only {len(image)}")
     return image[SIZE_BYTES:begin]
 
 
@@ -556,5 +556,5 @@ def _entry(name: str, fields: Dict[str, Any], begin: int, image_bytes: int) -> _
     first, last = fields["data_offsets"]
     count = math.prod(shape)
     if not 0 <= first <= last <= image_bytes - begin or count * DTYPES[dtype][1] != last - first:
-        raise ValueError(f"tensor '{name}' does not fit its place")
+        raise ValueError(f"the data offsets of tensor '{name}' do not match its shape or the file's size")
     return _Entry(dtype, shape, begin + first, count)

@@ -127,7 +127,9 @@ def follow(
         if min(_published(versions_of(view))) < since_us:
             view.close()
             time.sleep(min(left, RETRY_SECONDS))
-            raise EmadTimeoutError(f"an earlier run has got the name '{model}' back, and no new version has come")
+            raise EmadTimeoutError(
+                f"timed out waiting for a new version of '{model}', after an earlier run was restored under that name"
+            )
         return view
 
     is_more, end = True, _End(until_end, since_us)
@@ -141,7 +143,10 @@ def follow(
         if source is None:
             continue
         if every > 1 and view.step >= due.step + every:
-            _log.warning("'%s': skipping from step %d, which was due, to step %d: training is ahead", model, due.step, view.step)
+            _log.warning(
+                "'%s': skipping from step %d to step %d, because training is faster than the evaluation",
+                model, due.step, view.step,
+            )
         end.taken, end.published = view.step, _published(versions)
         is_more = library.emad_due_take(byref(due), view.step) != 0
         for index, each in enumerate((first, *others)):
@@ -158,8 +163,8 @@ def _wait_for_new(daemons: Sequence[Connection], model: str, since_us: int, time
     while not all(_row(daemon, model, since_us) for daemon in daemons):
         if deadline is not None and time.monotonic() >= deadline:
             raise EmadTimeoutError(
-                f"no new version of '{model}' has come within {timeout:g} s: pass a longer timeout, "
-                "or leave out only_new to take the newest that there is"
+                f"no new version of '{model}' appeared within {timeout:g} s: pass a longer timeout, or leave out "
+                "only_new to take the latest existing version"
             )
         time.sleep(RETRY_SECONDS)
 

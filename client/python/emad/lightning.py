@@ -213,7 +213,7 @@ class EMACallback(*_CALLBACKS):  # type: ignore[misc]  # mypy does not see Light
             check_alone(self, filter(_swaps_weights, trainer.callbacks))
         if self.ema is not None and trainer.world_size == 1:  # Ctrl-C or an error ended the previous fit().
             self._hide()
-            with training_goes_on("the next fit() looks for the EMA by the module's weights"):
+            with training_goes_on("the next fit() resumes the EMA only if the module's weights match its run"):
                 self._stopped = (
                     trainer.global_step,
                     _Restored(self.ema.state_dict()["ema"], self.ema.updates, self.ema.extras(True)),
@@ -665,7 +665,7 @@ def _load_instead(model: torch.nn.Module, checkpoint: dict[str, Any], stored: _R
         found = Places(module)
         placed = {*held_of(found), *canonical_names(place.name for place in found.left_out).values()}
     if unplaced := sorted(values.keys() - placed):
-        text = f"the model has no place for {len(unplaced)} tensors of the checkpoint's EMA, such as '{unplaced[0]}'"
+        text = f"the model lacks {len(unplaced)} tensors of the checkpoint's EMA, such as '{unplaced[0]}'"
         warn(text, ModelWarning)
 
 

@@ -15,6 +15,7 @@ import functools
 import inspect
 import os
 import random
+import shlex
 import shutil
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
@@ -146,7 +147,8 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # mypy does not see t
         """The EMA while the Trainer is training, and None otherwise."""
         if not hasattr(trainer, "add_callback"):
             raise TypeError(
-                "EMACallback needs the Trainer, which must be there first: trainer.add_callback(EMACallback(trainer, name='run42/net'))"
+                "EMACallback needs the Trainer. Create the Trainer first, then call "
+                "trainer.add_callback(EMACallback(trainer, name='run42/net'))"
             )
         given = {
             "name": name, "decay": decay, "tau": tau, "schedule": schedule, "profiles": profiles, "every": every,
@@ -330,17 +332,17 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # mypy does not see t
         if not is_due:
             return
         difference = ""
-        with training_goes_on(f"{checkpoint / _FOLDER} may not load as its checkpoint does", Exception):
+        with training_goes_on(f"{checkpoint / _FOLDER} may not load with from_pretrained()", Exception):
             folder = checkpoint / _FOLDER
             difference = layout_difference(folder, checkpoint, self.ema.averaged_names) if folder.is_dir() else ""
         if difference and self._layout_warning.take():
-            remedy = f"emactl export {self.ema.name} --like {checkpoint} -o DIR"
-            text = f"{folder} does not load as its checkpoint does, because {difference}"
-            warn(f"{text}. '{remedy}' writes the newest EMA in the checkpoint's layout", UsageWarning)
+            remedy = shlex.join(["emactl", "export", self.ema.name, "--like", str(checkpoint), "-o", "DIR"])
+            text = f"the EMA in {folder} cannot be loaded like its checkpoint, because {difference}"
+            warn(f"{text}. `{remedy}` writes the newest EMA in the checkpoint's layout", UsageWarning)
 
     def _warn_of_layout(self, cause: str) -> None:
-        text = f"'{_FOLDER}' may not load as its checkpoint does. Its {_WEIGHTS} has the names of the model in memory"
-        self._layout_warning.warn(f"{cause}, so the directory {text}, for load_state_dict()", UsageWarning)
+        text = f"'{_FOLDER}' may not load with from_pretrained(). Load its {_WEIGHTS}"
+        self._layout_warning.warn(f"{cause}, so the directory {text} with load_state_dict() instead", UsageWarning)
 
     def _update(self) -> None:
         """Updates the EMA once per step.
@@ -400,7 +402,7 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # mypy does not see t
             with training_goes_on(f"delete {folder} before you resume without the callback", Exception):
                 link_raw_adapter(folder)
         elif not self._is_saved_by_trainer:
-            with training_goes_on(f"{folder} may have the names that the tensors have in memory", Exception):
+            with training_goes_on(f"the tensor names in {folder} may differ from those in the checkpoint", Exception):
                 if (folder / _WEIGHTS).exists():
                     on_any_mount(folder, lambda where: convert(where / _WEIGHTS, model, checkpoint))
 

@@ -90,8 +90,9 @@ static int geometry_read(const struct memory *segment, struct geometry **ret_geo
 	if (geometry->checksum != slot->segment.geometry || geometry->slot_bytes != segment->bytes ||
 	    geometry->notes_offset != slot->notes_offset) {
 		geometry_destroy(geometry);
-		return reason_set(reason, STATUS_EVERSION, "this emad lays its averages out otherwise than the one that made "
-		                  "them: what that one has written to disk is left of them");
+		return reason_set(reason, STATUS_EVERSION,
+		                  "it was written by an emad version with another memory layout, so only its "
+		                  "checkpoints can be used");
 	}
 	*ret_geometry = geometry;
 	return 0;
@@ -295,10 +296,12 @@ static int version_loss(struct service *service, const struct adoption *adoption
 	if (newest ? newest->version >= known : known == 0)
 		return 0;
 	if (!newest)
-		return reason_set(reason, STATUS_ECORRUPT, "version %" PRIu64 " is damaged, and there is none before it", known);
+		return reason_set(reason, STATUS_ECORRUPT,
+		                  "version %" PRIu64 " is damaged, and no earlier one is in memory", known);
 	about.step = newest->step;
-	service_event_about(service, &about, "%s: version %" PRIu64 " is damaged and lost; what is left is version %" PRIu64
-	                    " of step %" PRIu64, model->name, known, newest->version, newest->step);
+	service_event_about(service, &about,
+	                    "%s: version %" PRIu64 " is damaged and lost; resuming from version %" PRIu64 " of step "
+	                    "%" PRIu64, model->name, known, newest->version, newest->step);
 	return 0;
 }
 
@@ -324,8 +327,9 @@ static int facts_restore(struct service *service, struct adoption *adoption, con
 	if (code)
 		return code;
 	if (saved_state->is_other)
-		service_event(service, EVENT_WARNING, model->name, STATUS_ECORRUPT, "%s: one of its two saved states is damaged: if it "
-		              "was the newer one, the latest change of profiles, guards or attributes is forgotten",
+		service_event(service, EVENT_WARNING, model->name, STATUS_ECORRUPT,
+		              "%s: a copy of its metadata in shared memory is damaged: the latest change of profiles, "
+		              "guards or attributes may be lost",
 		              model->name);
 	/* An earlier emad made the model, and wrote no checkpoint of it: what is on disk under its name is another average. */
 	if (saved_state->generation.facts.average_id == 0 && saved_state->checkpoint_version == 0)
@@ -369,10 +373,11 @@ static void adopted(struct service *service, const struct adoption *adoption)
 	service->counters.models_adopted++;
 	service->counters.snapshots_adopted += adoption->found.snapshot_count;
 	service->counters.pushes_incomplete += adoption->found.lost_count;
-	service_event_about(service, &about, "%s: resumed from shared memory: step %" PRIu64 ", version %" PRIu64 ", %" PRIu64
-	                    " updates; %" PRIu32 " acknowledged pushes are averaged now", model->name,
-	                    newest ? newest->step : 0, newest ? newest->version : 0, newest ? newest->updates : 0,
-	                    adoption->found.snapshot_count);
+	service_event_about(service, &about,
+	                    "%s: resumed from shared memory: step %" PRIu64 ", version %" PRIu64 ", %" PRIu64 " "
+	                    "updates; %" PRIu32 " queued pushes will be applied",
+	                    model->name, newest ? newest->step : 0, newest ? newest->version : 0,
+	                    newest ? newest->updates : 0, adoption->found.snapshot_count);
 	service_mark_changed(service, model);
 }
 
@@ -383,13 +388,13 @@ static int adopt(struct service *service, const struct instant *now, const struc
 	int code = head_check(adoption->head, reason);
 
 	if (!code && service_find(service, head->name, strlen(head->name)))
-		code = reason_set(reason, STATUS_EEXISTS, "a newer model of its name is there");
+		code = reason_set(reason, STATUS_EEXISTS, "a newer model has the same name");
 	if (!code)
 		code = saved_state_read(head, &adoption->saved_state, reason);
 	if (code)
 		return code;
 	if (adoption->saved_state.predecessor != 0)
-		code = reason_set(reason, STATUS_EEXISTS, "it had not taken over yet: its registration is repeated");
+		code = reason_set(reason, STATUS_EEXISTS, "its registration was not complete, and will be repeated");
 	if (!code)
 		code = slots_find(leftovers, adoption, head->slot_count, reason);
 	if (!code)
@@ -422,7 +427,7 @@ static void leave(void *context, struct memory *memory)
 static void failed(struct service *service, const char *name, int code, const struct reason *reason)
 {
 	if (code == STATUS_EEXISTS) {
-		service_event(service, EVENT_DEBUG, name, 0, "%s: memory of an earlier state is given back: %s", name,
+		service_event(service, EVENT_DEBUG, name, 0, "%s: freeing outdated shared memory: %s", name,
 		              reason->text);
 		return;
 	}
@@ -502,7 +507,8 @@ static void rest_give_back(struct service *service, struct leftovers *leftovers)
 	}
 	if (count > 0)
 		service_event(service, reason.text[0] ? EVENT_WARNING : EVENT_DEBUG, NULL, 0,
-		              "%" PRIu32 " segments of an earlier daemon, %" PRIu64 " bytes, are of no model and given back%s%s",
+		              "freeing %" PRIu32 " unused shared memory segments (%" PRIu64 " bytes) of the previous "
+		              "daemon%s%s",
 		              count, bytes, reason.text[0] ? ": " : "", reason.text);
 }
 

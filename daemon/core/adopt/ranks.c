@@ -142,7 +142,8 @@ static void loss_tell(struct service *service, struct model *model, uint32_t ran
 		.pid = -1,
 	};
 
-	reason_set(&model->ranks[rank].trainer.refusal, STATUS_EREFUSED, "step %" PRIu64 " was lost with a daemon: %s", step, why);
+	reason_set(&model->ranks[rank].trainer.refusal, STATUS_EREFUSED,
+	           "step %" PRIu64 " was lost in a restart of the daemon: %s", step, why);
 	service_event_about(service, &about, "%s: step %" PRIu64 " of rank %" PRIu32
 	                    " was accepted and cannot be averaged any more: %s", model->name, step, rank, why);
 }
@@ -183,8 +184,9 @@ static void stage_mourn(struct service *service, struct model *model, uint32_t r
 
 	reason_set(&why, STATUS_ECORRUPT, "the record of its stage %" PRIu32 " is damaged", stage);
 	if (!rank_accepted(&model->segments.records[rank], stage, &answer) || (newest && answer.step <= newest->step)) {
-		reason_set(&why, STATUS_ECORRUPT, "the record of stage %" PRIu32 " is damaged: what was in it, if anything, is "
-		           "averaged already, or is not averaged any more", stage);
+		reason_set(&why, STATUS_ECORRUPT,
+		           "staging buffer %" PRIu32 " is damaged: if it held a queued update, that update is lost",
+		           stage);
 		damage_tell(service, model, rank, why.text);
 		return;
 	}
@@ -202,14 +204,14 @@ static void record_mend(struct service *service, struct model *model, uint32_t r
 	if (!rank_is_damaged(record, &damage))
 		return;
 	if (damage.claim)
-		damage_tell(service, model, rank, "it is damaged who holds it: whoever does must register again");
+		damage_tell(service, model, rank, "its registration is damaged: its trainer must register again");
 	if (damage.refused)
 		damage_tell(service, model, rank, "the count of refused pushes is damaged: it is reset");
 	if (damage.coalesced)
 		damage_tell(service, model, rank, "the count of coalesced pushes is damaged: it is reset");
 	if (damage.answers != 0)
-		damage_tell(service, model, rank, "an answer is damaged and forgotten: if its push is repeated, it is decided "
-		            "again");
+		damage_tell(service, model, rank,
+		            "the stored result of a push is damaged: a repeat of that push is treated as new");
 	for (uint32_t i = 0; i < STAGE_COUNT_MAX; i++)
 		if (damage.stages >> i & 1)
 			stage_mourn(service, model, rank, i, found);

@@ -61,8 +61,10 @@ int corrections_check(const struct profile *profiles, uint32_t count, struct rea
 			is_needed = schedule_part(&profiles[q].schedule) == PART_CORRECTED &&
 			            correction_needs(profiles[q].name, &profiles[p]);
 		if (!is_needed)
-			return reason_set(reason, STATUS_EPROFILE, "profile '%s': the daemon sets part= itself for a corrected average: "
-			                  "omit it, and read NAME-average and NAME-start", profiles[p].name);
+			return reason_set(reason, STATUS_EPROFILE,
+			                  "profile '%s': part= is reserved for the daemon: omit it. The parts can be "
+			                  "read as the profiles NAME-average and NAME-start",
+			                  profiles[p].name);
 	}
 	return 0;
 }
@@ -83,11 +85,15 @@ int corrections_complete(struct profile *profiles, uint32_t *count, struct reaso
 			int code = part_derive(&profiles[p], part, &derived, reason);
 
 			if (!code && used == PROFILE_COUNT_MAX)
-				code = reason_set(reason, STATUS_ELIMIT, "with '%s', which profile '%s' is made of, there would be more than "
-				                  "%d profiles", derived.name, profiles[p].name, PROFILE_COUNT_MAX);
+				code = reason_set(reason, STATUS_ELIMIT,
+				                  "adding the helper profile '%s' for profile '%s' would exceed the "
+				                  "limit of %d profiles",
+				                  derived.name, profiles[p].name, PROFILE_COUNT_MAX);
 			if (!code && profile_find(profiles, used, derived.name) >= 0)
-				code = reason_set(reason, STATUS_EPROFILE, "profile '%s' is made of one that the daemon calls '%s': give your "
-				                  "own profile of that name another one", profiles[p].name, derived.name);
+				code = reason_set(reason, STATUS_EPROFILE,
+				                  "profile '%s' needs the name '%s' for a helper profile: rename your "
+				                  "own profile of that name",
+				                  profiles[p].name, derived.name);
 			if (code)
 				return code;
 			profiles[used++] = derived;
@@ -111,7 +117,9 @@ int correction_find(const struct profile *profiles, uint32_t count, uint32_t ind
 		if (code)
 			return code;
 		if (place < 0 || profile_compare(&profiles[place], 1, &derived, 1, NULL) != 0)
-			return reason_set(reason, STATUS_EPROFILE, "profile '%s' is made of '%s', which is not there as it must be",
+			return reason_set(reason, STATUS_EPROFILE,
+			                  "profile '%s' needs the helper profile '%s', which is missing or has "
+			                  "another schedule",
 			                  profiles[index].name, derived.name);
 		*places[part] = (uint32_t)place;
 	}

@@ -93,8 +93,9 @@ static int models_check(const struct service *service, uint64_t count, struct re
 	if (count < most)
 		return 0;
 	return reason_set(reason, STATUS_ELIMIT,
-	                  "%" PRIu64 " models are the limit of %" PRIu64
-	                  " (models-max): remove one with 'emactl remove MODEL', or raise models-max", count, most);
+	                  "there are %" PRIu64 " models, and the limit is %" PRIu64 " (models-max): remove one with "
+	                  "'emactl remove MODEL', or raise models-max",
+	                  count, most);
 }
 
 static int owner_models_check(const struct service *service, const struct model *model, uint64_t count, struct reason *reason)
@@ -106,8 +107,8 @@ static int owner_models_check(const struct service *service, const struct model 
 		return 0;
 	owner_text(&model->facts.owner, owner);
 	return reason_set(reason, STATUS_ELIMIT,
-	                  "%" PRIu64 " models of %s are the limit of %" PRIu64 " (models-max-per-user): remove one of them with "
-	                  "'emactl remove MODEL', or have models-max-per-user raised",
+	                  "there are %" PRIu64 " models of %s, and the limit is %" PRIu64 " (models-max-per-user): "
+	                  "remove one of them with 'emactl remove MODEL', or ask an administrator to raise the limit",
 	                  count, owner, most);
 }
 
@@ -118,10 +119,11 @@ static int memory_check(const struct service *service, const struct model *model
 	if (fits(needed, used, most))
 		return 0;
 	return reason_set(reason, STATUS_EMEMORY,
-	                  "model '%s' needs %" PRIu64 " bytes (its weights have %" PRIu64 "%s), but %" PRIu64 " of %" PRIu64
-	                  " (memory-max) are left: remove a model with 'emactl remove MODEL', or raise memory-max",
+	                  "model '%s' needs %" PRIu64 " bytes (its weights have %" PRIu64 "%s), but only %" PRIu64 " "
+	                  "of %" PRIu64 " (memory-max) are left: remove a model with 'emactl remove MODEL', or raise "
+	                  "memory-max",
 	                  model->name, needed, model->payload_bytes,
-	                  model->profile_change.geometry ? ", and the old slots stay meanwhile" : "",
+	                  model->profile_change.geometry ? ", and its previous EMA is still in memory" : "",
 	                  most > used ? most - used : 0, most);
 }
 
@@ -134,9 +136,9 @@ static int owner_memory_check(const struct service *service, const struct model 
 		return 0;
 	owner_text(owner_of_memory(model), owner);
 	return reason_set(reason, STATUS_EMEMORY,
-	                  "model '%s' needs %" PRIu64 " bytes, but %" PRIu64 " of %" PRIu64
-	                  " (memory-max-per-user) are left to %s: remove one of that user's models with 'emactl remove "
-	                  "MODEL', or have memory-max-per-user raised",
+	                  "model '%s' needs %" PRIu64 " bytes, but only %" PRIu64 " of %" PRIu64 " "
+	                  "(memory-max-per-user) are left for %s: remove one of that user's models with 'emactl "
+	                  "remove MODEL', or ask an administrator to raise the limit",
 	                  model->name, needed, most > used ? most - used : 0, most, owner);
 }
 
@@ -148,17 +150,19 @@ static int segments_check(const struct service *service, const struct model *mod
 		return 0;
 	if (service->settings.open_file_count_max > 0)
 		return reason_set(reason, STATUS_ELIMIT,
-		                  "model '%s' needs %" PRIu64 " segments, and %" PRIu64 " of %" PRIu64 " are left, because the "
-		                  "daemon may open %" PRIu64 " files: raise LimitNOFILE= of its unit (docker run --ulimit "
-		                  "nofile=N; in a shell ulimit -Hn), and start it again",
+		                  "model '%s' needs %" PRIu64 " shared memory segments, but only %" PRIu64 " of "
+		                  "%" PRIu64 " are left, because the daemon may open only %" PRIu64 " files: raise "
+		                  "LimitNOFILE= of its unit (docker run --ulimit nofile=N; in a shell ulimit -Hn), "
+		                  "and restart it",
 		                  model->name, needed, most > used ? most - used : 0, most,
 		                  service->settings.open_file_count_max);
 	return reason_set(reason, STATUS_ELIMIT,
-	                  "model '%s' needs %" PRIu64 " segments (one, %" PRIu32 " slots, %" PRIu32 " ranks%s), but %" PRIu64
-	                  " of %" PRIu64 " (segments-max) are left: remove a model with 'emactl remove MODEL', or raise "
-	                  "segments-max (under systemd it is at most 7168)",
+	                  "model '%s' needs %" PRIu64 " shared memory segments (for %" PRIu32 " versions and "
+	                  "%" PRIu32 " ranks%s), but only %" PRIu64 " of %" PRIu64 " (segments-max) are left: remove "
+	                  "a model with 'emactl remove MODEL', or raise segments-max (under systemd it is at most "
+	                  "7168)",
 	                  model->name, needed, model->slot_count, model->world,
-	                  model->profile_change.geometry ? ", and its old slots meanwhile" : "", most > used ? most - used : 0, most);
+	                  model->profile_change.geometry ? ", plus its previous EMA" : "", most > used ? most - used : 0, most);
 }
 
 int limits_check(const struct service *service, const struct model *applicant, const struct usage *usage, struct reason *reason)
@@ -205,12 +209,16 @@ static void owners_warn(const struct service *service)
 
 		owner_text(&sum->owner, owner);
 		if (bytes_max > 0 && sum->memory_bytes > bytes_max)
-			service_event(service, EVENT_WARNING, NULL, 0, "memory-max-per-user is %" PRIu64 " bytes now, and the "
-			              "models of %s use %" PRIu64 ": they stay, and new ones are refused until 'emactl remove' "
-			              "has made room", bytes_max, owner, sum->memory_bytes);
+			service_event(service, EVENT_WARNING, NULL, 0,
+			              "memory-max-per-user is %" PRIu64 " bytes now, and the models of %s use "
+			              "%" PRIu64 ": existing models are kept, and new ones are refused until 'emactl "
+			              "remove' has made room",
+			              bytes_max, owner, sum->memory_bytes);
 		if (count_max > 0 && sum->model_count > count_max)
-			service_event(service, EVENT_WARNING, NULL, 0, "models-max-per-user is %" PRIu64 " now, and there are %"
-			              PRIu64 " of %s: they stay, and new ones are refused until 'emactl remove' has made room",
+			service_event(service, EVENT_WARNING, NULL, 0,
+			              "models-max-per-user is %" PRIu64 " now, and there are %" PRIu64 " models of "
+			              "%s: existing models are kept, and new ones are refused until 'emactl remove' "
+			              "has made room",
 			              count_max, sum->model_count, owner);
 	}
 	free(sums);
@@ -226,16 +234,19 @@ void limits_warn(const struct service *service)
 		segments += model_segment_count(model);
 	}
 	if (used > settings->memory_bytes_max)
-		service_event(service, EVENT_WARNING, NULL, 0, "memory-max is %" PRIu64 " bytes now, and the models use %" PRIu64
-		              ": they stay, and new ones are refused until 'emactl remove' has made room",
+		service_event(service, EVENT_WARNING, NULL, 0,
+		              "memory-max is %" PRIu64 " bytes now, and the models use %" PRIu64 ": existing models "
+		              "are kept, and new ones are refused until 'emactl remove' has made room",
 		              settings->memory_bytes_max, used);
 	if (count > settings->model_count_max)
-		service_event(service, EVENT_WARNING, NULL, 0, "models-max is %" PRIu64 " now, and there are %" PRIu64
-		              " models: they stay, and new ones are refused until 'emactl remove' has made room",
+		service_event(service, EVENT_WARNING, NULL, 0,
+		              "models-max is %" PRIu64 " now, and there are %" PRIu64 " models: existing models are "
+		              "kept, and new ones are refused until 'emactl remove' has made room",
 		              settings->model_count_max, count);
 	if (segments > settings->segment_count_max)
-		service_event(service, EVENT_WARNING, NULL, 0, "segments-max is %" PRIu64 " now, and the models take %" PRIu64
-		              ": they stay, and new ones are refused until 'emactl remove' has made room",
+		service_event(service, EVENT_WARNING, NULL, 0,
+		              "segments-max is %" PRIu64 " now, and the models take %" PRIu64 ": existing models are "
+		              "kept, and new ones are refused until 'emactl remove' has made room",
 		              settings->segment_count_max, segments);
 	owners_warn(service);
 }

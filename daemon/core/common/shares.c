@@ -19,17 +19,17 @@ struct share_user {
 	uint64_t held[SHARE_KIND_COUNT];
 };
 
-/* The words with which a refusal says how much there is already: "9 requests of uid 7 wait already". */
+/* The words with which a refusal says how much there is already: "9 requests of uid 7 are waiting already". */
 static const struct {
 	const char *noun, *verb, *setting;
 } kinds[SHARE_KIND_COUNT] = {
-	[SHARE_WAITS] = { "requests", "wait", "waiting-max" },
-	[SHARE_WAIT_BYTES] = { "bytes of requests", "wait", "waiting-memory-max" },
+	[SHARE_WAITS] = { "requests", "are waiting", "waiting-max" },
+	[SHARE_WAIT_BYTES] = { "bytes of requests", "are waiting", "waiting-memory-max" },
 	[SHARE_CONNECTIONS] = { "connections", "exist", "connections-max" },
 	[SHARE_ATTACHED] = { "connections to attach.sock", "exist", "connections-max" },
 	[SHARE_HTTP] = { "connections", "exist", "http-connections-max" },
 	[SHARE_REFUSALS] = { "connections", "are refused", "a fixed limit" },
-	[SHARE_BODY_BYTES] = { "bytes of message bodies", "arrive", "receiving-max" },
+	[SHARE_BODY_BYTES] = { "bytes of message bodies", "are arriving", "receiving-max" },
 	[SHARE_REPLY_BYTES] = { "bytes of replies", "wait for their readers", "replies-max" },
 	[SHARE_LEASES] = { "leases of remote readers", "exist", "a fixed limit" },
 };
@@ -89,14 +89,17 @@ int share_take(struct share *share, enum share_kind kind, uint64_t amount, uint6
 	if (amount > 1)
 		snprintf(more, sizeof more, ", %" PRIu64 " more do not fit", amount);
 	if (all > open || amount > open - all)
-		return reason_set(reason, STATUS_EBUSY, "%" PRIu64 " %s %s already, and %" PRIu64 " (%s%s) may%s: try again later",
+		return reason_set(reason, STATUS_EBUSY,
+		                  "the daemon is busy: %" PRIu64 " %s %s already, and the limit is %" PRIu64 " "
+		                  "(%s%s)%s: try again later",
 		                  all, kinds[kind].noun, kinds[kind].verb, open,
-		                  open < max ? "three quarters, for other hosts, of " : "", kinds[kind].setting, more);
+		                  open < max ? "for remote clients, three quarters of " : "", kinds[kind].setting, more);
 	if (!user->is_trusted && mine > 0 && mine + amount > max - all - amount) {
 		user_text(user, who, sizeof who);
-		return reason_set(reason, STATUS_EBUSY, "%" PRIu64 " %s of %s %s already, and one user may have no more than are left "
-		                  "for all others, of %" PRIu64 " (%s)%s: try again later", mine, kinds[kind].noun, who,
-		                  kinds[kind].verb, max, kinds[kind].setting, more);
+		return reason_set(reason, STATUS_EBUSY,
+		                  "the daemon is busy: %" PRIu64 " %s of %s %s already, which is one user's share of "
+		                  "the limit of %" PRIu64 " (%s)%s: try again later",
+		                  mine, kinds[kind].noun, who, kinds[kind].verb, max, kinds[kind].setting, more);
 	}
 	share_add(share, kind, amount);
 	return 0;

@@ -127,7 +127,7 @@ static int items_check(const char *comment, int key, const struct config_host *h
 		return 0;
 	return reason_set(why, is_refused ? STATUS_EARGUMENT : 0, "%s: '%.80s' after the ';' %s: write '#' before a comment, and a "
 	                  "space between items", config_keys[key].name, comment,
-	                  is_refused ? "is a comment or belongs to the list" : "was taken as a comment, not as a part of the list");
+	                  is_refused ? "could be a comment or a part of the list" : "was taken as a comment, not as a part of the list");
 }
 
 int config_comment_cut(char *text, int key, const struct config_host *host, struct reason *why)
@@ -140,8 +140,10 @@ int config_comment_cut(char *text, int key, const struct config_host *host, stru
 	if (!comment || key < 0)
 		return 0;
 	if (config_is_path(&config_keys[key]) && is_end_of_path(text, comment))
-		return reason_set(why, 0, "%s: '%c%.80s' was taken as a comment: put the path in quotes if this is part of it, or else "
-		                  "a space after the '%c'", config_keys[key].name, sign, comment, sign);
+		return reason_set(why, 0,
+		                  "%s: '%c%.80s' was taken as a comment: if it is part of the path, quote the path; "
+		                  "otherwise put a space after the '%c'",
+		                  config_keys[key].name, sign, comment, sign);
 	if (sign == '#')
 		return 0;
 	(void)comment_cut(comment, false, &sign);

@@ -31,23 +31,23 @@ const struct config_key config_keys[] = {
 	{ "daemon", "runtime-dir", CONFIG_PATH, AT(runtime_dir), "/run/emad", 0, 0, NULL, false,
 	  "Directory for the sockets, owned by the daemon's user. If the unit sets RuntimeDirectory=, that is the default." },
 	{ "daemon", "state-dir", CONFIG_PATH, AT(state_dir), "", 0, 0, NULL, false,
-	  "Directory for checkpoints and for the averages that a profile saves with snapshot=. Only the daemon's user can "
+	  "Directory for checkpoints and for the EMAs that a profile saves with snapshot=. Only the daemon's user can "
 	  "read them. Empty: nothing is stored on disk. If the unit sets StateDirectory=, that is the default." },
 	{ "daemon", "segments-dir", CONFIG_PATH, AT(segments_dir), "", 0, 0, NULL, false,
 	  "Keeps shared memory in files, so that it survives a restart of the daemon without systemd. Use a dedicated "
 	  "directory on a tmpfs, such as /dev/shm/emad. Trainers must then run as the daemon's user. Empty: systemd's file "
 	  "descriptor store keeps the memory across restarts." },
 	{ "daemon", "workers", CONFIG_COUNT, AT(worker_count), "0", 0, 256, NULL, false,
-	  "Threads that compute the averages. 0: one per CPU core up to 4; with more than 16 cores a quarter of them, at "
+	  "Threads that compute the EMAs. 0: one per CPU core up to 4; with more than 16 cores a quarter of them, at "
 	  "most 32." },
 	{ "daemon", "log-level", CONFIG_WORD, AT(log_level), "notice", 0, 3, LEVELS, true,
 	  "The daemon logs messages of this level and more urgent ones." },
 	{ "daemon", "stop-timeout", CONFIG_DURATION_MS, AT(stop_timeout_ms), "20s", 0, DAY_MS, NULL, true,
 	  "At shutdown the daemon applies queued pushes, and gives up after this long without progress. 0: it does not wait for them." },
 	{ "daemon", "end-unused", CONFIG_DURATION_MS, AT(end_unused_ms), "0ms", 0, 365 * DAY_MS, NULL, false,
-	  "For a per-user daemon, as trainers and `emactl start` start it. It exits after the last process that found it "
-	  "without EMAD_SOCKET. Other connections keep it running until they have been idle for this long. 0: it never "
-	  "exits by itself." },
+	  "Only for a per-user daemon. It exits when the last process that uses it has exited. Clients that connect "
+	  "through EMAD_SOCKET keep it running only until they have been idle for this long. 0: it never exits by "
+	  "itself." },
 	{ "limits", "memory-max", CONFIG_MEMORY, AT(settings.memory_bytes_max), "80%", MEBI, 1024 * TEBI, NULL, true,
 	  "Shared memory of all models together. A percentage is of the host's memory, or of the cgroup's limit "
 	  "(MemoryMax=). If you set it below the memory in use, existing models stay and new ones are rejected." },
@@ -63,11 +63,11 @@ const struct config_key config_keys[] = {
 	  "two open files and an entry in systemd's file descriptor store, so set FileDescriptorStoreMax= to at least this "
 	  "number. Under systemd it is at most 7168, and a low LimitNOFILE= reduces it." },
 	{ "limits", "connections-max", CONFIG_COUNT, AT(connection_count_max), "2048", 1, 65535, NULL, true,
-	  "Connections to each of the two sockets. Lowering it closes no connection. A low LimitNOFILE= reduces it: see "
-	  "'emactl status --json'. One user gets at most as much of this limit, and of waiting-max, waiting-memory-max, "
-	  "receiving-max and replies-max, as remains for all others: half, if there are no others. Remote peers together "
-	  "get three quarters. Each token counts as a user, and all peers without a token as one. Local administrators may "
-	  "use all of it." },
+	  "Maximum number of connections to each of the two sockets. A low LimitNOFILE= reduces it: see 'emactl "
+	  "status'. Lowering it closes no connection. One user or token may use half of what the others leave free, "
+	  "and remote clients together three quarters. Clients without a token count as one user, and local "
+	  "administrators are exempt. The same shares apply to waiting-max, waiting-memory-max, receiving-max and "
+	  "replies-max." },
 	{ "limits", "waiting-max", CONFIG_COUNT, AT(settings.waiting_count_max), "8192", 1, 1000000, NULL, true,
 	  "Maximum number of blocked requests, such as readers that wait for a step." },
 	{ "limits", "waiting-memory-max", CONFIG_BYTES, AT(settings.waiting_bytes_max), "512M", MEBI, TEBI, NULL, true,
@@ -98,7 +98,7 @@ const struct config_key config_keys[] = {
 	  "Timeout for receiving one message, and for a client to read one reply." },
 	{ "checkpoint", "checkpoint-interval", CONFIG_DURATION_MS, AT(settings.checkpoint_interval_ms), "10min", 0, 365 *
 	  DAY_MS, NULL, true,
-	  "Time between two checkpoints of a model whose average has changed. 0: no checkpoints by time." },
+	  "Time between two checkpoints of a model whose EMA has changed. 0: no checkpoints by time." },
 	{ "checkpoint", "checkpoint-updates", CONFIG_COUNT, AT(settings.checkpoint_updates), "0", 0, INT64_MAX, NULL, true,
 	  "Updates between two checkpoints of a model. 0: no checkpoints by updates." },
 	{ "checkpoint", "checkpoint-keep", CONFIG_COUNT, AT(settings.checkpoint_keep_count), "2", GENERATION_COUNT_MIN,
@@ -123,7 +123,7 @@ const struct config_key config_keys[] = {
 	  "Bytes per second that the daemon writes for checkpoints and snapshot= files, such as 200M. 0: no limit. It does "
 	  "not apply at shutdown." },
 	{ "http", "http-listen", CONFIG_ADDRESSES, AT(http_listen), "", 0, 0, NULL, false,
-	  "Addresses for HTTP, such as 127.0.0.1:9464 or [::1]:9464. It serves metrics, a web page, and the averages. With "
+	  "Addresses for HTTP, such as 127.0.0.1:9464 or [::1]:9464. It serves metrics, a web page, and the EMAs. With "
 	  "port 0 the log names the port. Empty: no HTTP. TCP does not identify users: set http-token-file=, or every "
 	  "process that reaches the port can read." },
 	{ "http", "http-token-file", CONFIG_PATH, AT(http_token_file), "", 0, 0, NULL, true,
@@ -138,7 +138,7 @@ const struct config_key config_keys[] = {
 	{ "access", "socket-mode", CONFIG_MODE, AT(socket_mode), "0660", 0, 0777, NULL, false,
 	  "Permissions of the sockets: who can connect at all." },
 	{ "access", "read-users", CONFIG_USERS, AT(access.users[ACCESS_READ]), "", 0, 0, NULL, true,
-	  "Users who may read averages and list models, besides those who may push. If this and read-groups are empty, "
+	  "Users who may read EMAs and list models, besides those who may push. If this and read-groups are empty, "
 	  "anyone who can connect may." },
 	{ "access", "read-groups", CONFIG_GROUPS, AT(access.groups[ACCESS_READ]), "", 0, 0, NULL, true,
 	  "Groups that may read. If members join or leave, no reload is needed. On attach.sock the groups of the "
@@ -149,7 +149,7 @@ const struct config_key config_keys[] = {
 	{ "access", "push-groups", CONFIG_GROUPS, AT(access.groups[ACCESS_PUSH]), "", 0, 0, NULL, true,
 	  "Groups that may push." },
 	{ "access", "admin-users", CONFIG_USERS, AT(access.users[ACCESS_ADMIN]), "", 0, 0, NULL, true,
-	  "Users who may remove models, change profiles, mark checkpoints, and replace or roll back averages of others. "
+	  "Users who may remove models, change profiles, mark checkpoints, and replace or roll back EMAs of others. "
 	  "The daemon's own user and root may always do everything." },
 	{ "access", "admin-groups", CONFIG_GROUPS, AT(access.groups[ACCESS_ADMIN]), "", 0, 0, NULL, true,
 	  "Groups that may administer." },
@@ -245,19 +245,19 @@ static const char *wanted(const struct config_key *key)
 {
 	switch (key->kind) {
 	case CONFIG_PATH:
-		return "an absolute path of at most 255 bytes, without control characters and ' ;', with one kind of quotes at most, "
-		"and with no ';' or ',' at its end";
+		return "an absolute path of at most 255 bytes (it must not contain control characters, ' ;' or both "
+		       "kinds of quotes, or end in ';' or ',')";
 	case CONFIG_FILE:
-		return "an absolute path or the name of a credential, without control characters and ' ;', with one kind of quotes at most, and "
-		       "with no ';' or ',' at its end";
+		return "an absolute path or the name of a credential (it must not contain control characters, ' ;' or "
+		       "both kinds of quotes, or end in ';' or ',')";
 	case CONFIG_COUNT:
 		return "a whole number";
 	case CONFIG_BYTES:
 		return "a size such as 512M or 8G";
 	case CONFIG_MEMORY:
-		return "a size such as 512M or 8G, or a part of the memory such as 50%";
+		return "a size such as 512M or 8G, or a percentage of the memory such as 50%";
 	case CONFIG_PART:
-		return "a size such as 512M or 8G, or a part of memory-max such as 25%";
+		return "a size such as 512M or 8G, or a percentage of memory-max such as 25%";
 	case CONFIG_DURATION_MS:
 		return "a time such as 500ms, 10s, 5min or 1h";
 	case CONFIG_MODE:
@@ -335,7 +335,8 @@ static int number_set(const struct config_key *key, uint64_t *number, const char
 	if (code || value < key->minimum || value > key->maximum) {
 		config_format_number(key, key->minimum, least, sizeof least);
 		config_format_number(key, key->maximum, most, sizeof most);
-		return reason_set(reason, STATUS_EARGUMENT, "%s=%.60s is outside %s to %s", key->name, text, least, most);
+		return reason_set(reason, STATUS_EARGUMENT, "%s=%.60s is outside the range %s to %s", key->name, text,
+		                  least, most);
 	}
 	*number = value;
 	return 0;
@@ -448,7 +449,8 @@ static int account_find(const struct config_key *key, const char *name, const st
 	if (isdigit((unsigned char)name[0]) && *end == '\0') {
 		/* The largest number stands for no user and no group. */
 		if (number >= UINT32_MAX)
-			return reason_set(reason, STATUS_EARGUMENT, "%s: %.60s is outside 0 to %" PRIu32, key->name, name,
+			return reason_set(reason, STATUS_EARGUMENT,
+			                  "%s: %.60s is outside the range 0 to %" PRIu32, key->name, name,
 			                  UINT32_MAX - 1);
 		*ret_id = (uint32_t)number;
 		return 0;
@@ -506,7 +508,9 @@ int config_set(void *values, int index, const char *text, bool continues, const 
 
 	if (continues && !config_is_list(key))
 		return reason_set(reason, STATUS_EARGUMENT,
-		                  "an indented line continues the key before it, and %s is not a list", key->name);
+		                  "an indented line continues the previous key, but %s is not a list: remove the "
+		                  "indentation",
+		                  key->name);
 	switch (key->kind) {
 	case CONFIG_PATH:
 		return path_set(key, place, text, reason);

@@ -68,7 +68,9 @@ static bool path_is_doubtful(const struct config_key *key, const char *path, str
 
 	if (!at)
 		return false;
-	reason_set(ret_why, 0, "%s=%.100s: '%c' was taken as a character of the path: if it is one, put the path in quotes in a settings file",
+	reason_set(ret_why, 0,
+	           "%s=%.100s: '%c' was taken as a character of the path: if that is intended, quote the path in the "
+	           "configuration file",
 	           key->name, path, *at);
 	return true;
 }
@@ -83,7 +85,9 @@ static bool mode_is_doubtful(const struct config_key *key, uint64_t mode, struct
 
 		if (bits == 0 || bits & 2)
 			continue;
-		reason_set(ret_why, 0, "%s=%04" PRIo64 ": %s cannot connect, because that takes permission to write, as in 0660", key->name,
+		reason_set(ret_why, 0,
+		           "%s=%04" PRIo64 ": %s cannot connect, because connecting needs write permission, as in 0660",
+		           key->name,
 		           mode, classes[i]);
 		return true;
 	}
@@ -94,7 +98,9 @@ static bool point_is_doubtful(const struct config_key *key, const char *text, st
 {
 	if (!quantity_is_ambiguous(text))
 		return false;
-	reason_set(ret_why, 0, "%s=%.40s: the point was not taken for one between thousands: write it without a point", key->name, text);
+	reason_set(ret_why, 0,
+	           "%s=%.40s: '.' was read as a decimal point; if it is a thousands separator, remove it",
+	           key->name, text);
 	return true;
 }
 
@@ -234,7 +240,7 @@ static bool guards_are_doubtful(const struct config_key *key, const char *text, 
 
 	if (guards_parse(text_of(text), &guards, NULL) != 0 || !guards.twice)
 		return false;
-	reason_set(ret_why, 0, "%s: %s has several values, and the last one alone counts", key->name, guards.twice);
+	reason_set(ret_why, 0, "%s: %s has several values, and only the last one is used", key->name, guards.twice);
 	return true;
 }
 
@@ -283,22 +289,25 @@ bool config_section_is_doubtful(const struct config *config, const struct defaul
 	for (size_t i = 0; i < sizeof commas / sizeof commas[0]; i++) {
 		if (!strstr(section->pattern, commas[i]))
 			continue;
-		reason_set(ret_why, 0, "has '%s' as a letter of the name: write ', ' between several patterns", commas[i]);
+		reason_set(ret_why, 0, "treats '%s' as part of the model name: separate several patterns with ', '",
+		           commas[i]);
 		return true;
 	}
 	if (typed_is(section->pattern, "all") || typed_is(section->pattern, "default") || strncmp(section->pattern, ".*", 2) == 0 ||
 	    strstr(section->pattern, "/.*")) {
-		reason_set(ret_why, 0, "is for models with exactly these letters in their names: write * alone for any, as in [model *]");
+		reason_set(ret_why, 0, "is matched literally, and does not mean all models: for that, write [model *]");
 		return true;
 	}
 	if (defaults_have_idle(section->pattern)) {
-		reason_set(ret_why, 0, "has a pattern that matches nothing: no model's name begins or ends with '/', or has '.' or nothing between "
-		           "two");
+		reason_set(ret_why, 0,
+		           "has a pattern that matches nothing: a model name cannot begin or end with '/', or contain "
+		           "'//' or '/./'");
 		return true;
 	}
 	/* The first section that matches a model's name counts. */
 	if (hiding)
-		reason_set(ret_why, 0, "is never used, because [model %s] comes before it and takes all its models: put it first",
+		reason_set(ret_why, 0,
+		           "is never used, because [model %s] comes before it and matches all its models: put it first",
 		           hiding->pattern);
 	return hiding != NULL;
 }

@@ -66,23 +66,25 @@ const char *defaults_pattern_read(char *text)
 	char *out = text, *at = typed_trim(text), *next;
 
 	if (!utf8_check(at, strlen(at)))
-		return "is not in UTF-8: save the file so";
+		return "is not valid UTF-8: save the file as UTF-8";
 	for (; *at; at = next) {
 		char *end = pattern_end(at), *word, *pattern;
 
 		next = end;
 		if (*end && typed_blank_bytes(end + 1) == 0)
-			return "may be one name or several: write quotes around one with a comma, or a space after the comma";
+			return "is ambiguous: quote a name that contains a comma, or put a space after the comma to "
+			       "separate names";
 		next += *end ? 1 + typed_blank_bytes(end + 1) : 0;
 		*end = '\0';
 		word = typed_trim(at);
 		pattern = typed_unquote(word);
 		if (!*pattern || strchr(pattern, '"'))
-			return "lacks a pattern, or has a quote too many";
+			return "lacks a pattern, or has an unmatched quote";
 		if (strpbrk(pattern, "|;(){}<>$^&#%~'`\\"))
-			return "has a character that no model's name has: separate several patterns by ', ', and write [!a-z] for others than a-z";
+			return "has a character that is not allowed in model names: separate patterns with ', ', and "
+			       "negate a set as [!a-z]";
 		if (pattern == word && strchr(pattern, ' '))
-			return "may be one name or several: write quotes around one with a space, or ', ' between several";
+			return "is ambiguous: quote a name that contains a space, or separate names with ', '";
 		if (out > text) {
 			memcpy(out, ", ", 2);
 			out += 2;

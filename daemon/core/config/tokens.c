@@ -122,19 +122,25 @@ static int line_parse(char *line, int number, int (*user)(const char *name, uint
 		return reason_set(reason, STATUS_EARGUMENT, "line %d: more than %d tokens", number, TOKEN_COUNT_MAX);
 	if (strlen(name) > PEER_NAME_BYTES_MAX || tokens_find(tokens, name))
 		return reason_set(reason, STATUS_EARGUMENT, "line %d: the name '%.40s' %s", number, name,
-		                  strlen(name) > PEER_NAME_BYTES_MAX ? "has more than 32 bytes" : "is there twice");
+		                  strlen(name) > PEER_NAME_BYTES_MAX ? "has more than 32 bytes" : "is used twice");
 	if (strlen(secret) < SECRET_BYTES_MIN || strlen(secret) > SECRET_BYTES_MAX)
 		return reason_set(reason, STATUS_EARGUMENT, "line %d: the token of '%s' has %zu bytes, and must have %d to %d "
 		                  "('openssl rand -hex 32' makes one)", number, name, strlen(secret), SECRET_BYTES_MIN,
 		                  SECRET_BYTES_MAX);
 	if (!is_seen(secret))
-		reason_set(&tokens->doubt, 0, "line %d: the token of '%s' has a character that cannot be seen, and that clients must send, too",
+		reason_set(&tokens->doubt, 0,
+		           "line %d: the token of '%s' contains an invisible character: remove it, or clients must "
+		           "send it too",
 		           number, name);
 	if (is_unfilled(secret))
-		reason_set(&tokens->doubt, 0, "line %d: the token of '%s' seems to be a place for one, which anybody can guess", number, name);
+		reason_set(&tokens->doubt, 0,
+		           "line %d: the token of '%s' looks like a placeholder, which anybody can guess: generate "
+		           "one with 'openssl rand -hex 32'",
+		           number, name);
 	other = tokens_match(tokens, text_of(secret));
 	if (other)
-		return reason_set(reason, STATUS_EARGUMENT, "line %d: '%.40s' has the token of '%s': give each its own", number, name,
+		return reason_set(reason, STATUS_EARGUMENT,
+		                  "line %d: '%.40s' has the same token as '%s': give each its own", number, name,
 		                  other->name);
 	if (class_parse(class, &token->granted) != 0)
 		return reason_set(reason, STATUS_EARGUMENT, "line %d: the class of '%s' is '%.20s': expected read, push or admin",

@@ -109,8 +109,10 @@ void web_refuse_method(const char *method, struct web_answer *ret_answer)
 {
 	struct reason reason;
 
-	reason_set(&reason, STATUS_EARGUMENT, "'%.20s' is not answered here: GET and HEAD are; what changes something "
-	           "goes by emactl or libemad", method);
+	reason_set(&reason, STATUS_EARGUMENT,
+	           "method '%.20s' is not allowed: HTTP supports only GET and HEAD. Use emactl or libemad to make "
+	           "changes",
+	           method);
 	answer_error(ret_answer, 405, STATUS_EARGUMENT, reason.text);
 	header(ret_answer, "Allow", "GET, HEAD");
 }
@@ -157,9 +159,9 @@ static bool refuse(const struct web_request *request, const struct web_rules *ru
 	if (rules->token[0]) {
 		if (web_token_equal(rules->token, request->token))
 			return false;
-		answer_error(answer, 401, -EACCES, request->token ? "the token is not the right one" :
-		             "a token is required: 'Authorization: Bearer TOKEN', or as the password of any user; it is "
-		             "in the file that http-token-file= of the daemon's configuration names");
+		answer_error(answer, 401, -EACCES, request->token ? "the token is wrong" :
+		             "a token is required: send 'Authorization: Bearer TOKEN', or use it as the password with "
+		             "any user name. It is in the daemon's http-token-file=");
 		header(answer, "WWW-Authenticate", "Basic realm=\"emad\", charset=\"UTF-8\"");
 		header(answer, "WWW-Authenticate", "Bearer realm=\"emad\"");
 		return true;
@@ -171,8 +173,8 @@ static bool refuse(const struct web_request *request, const struct web_rules *ru
 	}
 	/* A foreign page's own host name may lead to this host. The browser would then let that page read the answers. */
 	if (request->is_loopback && request->host && !host_is_plain(request->host)) {
-		answer_error(answer, 421, -EACCES, "without a token requests to an address of this host itself must "
-		             "name it by its number or as localhost");
+		answer_error(answer, 421, -EACCES,
+		             "without a token, the URL's host must be localhost or an IP address");
 		return true;
 	}
 	return false;
@@ -258,9 +260,9 @@ static int part_check(struct call *call, const char *model, const struct model_f
 		return 0;
 	return reason_set(
 		&call->reason, STATUS_EMANIFEST,
-		"this daemon has only a shard of '%s', that of node %" PRIu32 " of %" PRIu32 ": in Python "
-		"emad.Client([URL, URL]) with the addresses of all their daemons reads the full model, and ?part=1 returns "
-		"this shard",
+		"this daemon has only a shard of '%s' (node %" PRIu32 " of %" PRIu32 "): to read the whole model, "
+		"pass all nodes' daemons to emad.Client([URL, URL]) in Python; to download only this shard, add "
+		"?part=1",
 		model, node, count);
 }
 
@@ -276,7 +278,7 @@ static bool offer_answer(struct call *call, const struct web_request *request, c
 	outcome = web_range_choose(&conditions, offer->tag, offer->bytes, &answer->offset, &answer->byte_count);
 	switch (outcome) {
 	case WEB_MISMATCH:
-		answer_error(answer, 412, -ESTALE, "If-Match names another version than the newest");
+		answer_error(answer, 412, -ESTALE, "If-Match does not match the newest version");
 		header(answer, "ETag", "%s", offer->tag);
 		return false;
 	case WEB_UNSATISFIABLE:

@@ -39,14 +39,15 @@ static int name_read(const char *text, size_t count, const char *what, char *nam
 			int low = i + 2 < count ? digit(text[i + 2]) : -1;
 
 			if (high < 0 || low < 0)
-				return reason_set(reason, STATUS_ENAME, "'%%' in a path begins an escape of two "
-				                  "hexadecimal digits, as %%2F");
+				return reason_set(reason, STATUS_ENAME,
+				                  "'%%' in a path must be followed by two hexadecimal digits, as in "
+				                  "%%2F");
 			c = (char)(high * 16 + low);
 			i += 2;
 		}
 		if (bytes + 1 == capacity)
-			return reason_set(reason, STATUS_ENAME, "the name of a %s has at most %zu bytes, and that in the "
-			                  "path has more", what, capacity - 1);
+			return reason_set(reason, STATUS_ENAME, "the %s name in the path is longer than %zu bytes",
+			                  what, capacity - 1);
 		name[bytes] = c;
 	}
 	name[bytes] = '\0';
@@ -101,9 +102,11 @@ int web_path_parse(const char *text, struct web_path *ret_path, struct reason *r
 		return 0;
 	}
 	if (!model && !name)
-		return reason_set(reason, -ENOENT, "there is nothing at '%.100s'; there are: /, /metrics, /healthz, "
-		                  "/readyz, /v1/status, /v1/models, /v1/models/MODEL, "
-		                  "/v1/models/MODEL/PROFILE.safetensors, /v1/recent/MODEL and /v1/runs/MODEL", text);
+		return reason_set(reason, -ENOENT,
+		                  "there is nothing at '%.100s'; valid paths are /, /metrics, /healthz, /readyz, "
+		                  "/v1/status, /v1/models, /v1/models/MODEL, /v1/models/MODEL/PROFILE.safetensors, "
+		                  "/v1/recent/MODEL and /v1/runs/MODEL",
+		                  text);
 	path.resource = recent ? WEB_RECENT : WEB_RUNS;
 	code = model ? model_parse(model, &path, reason)
 	              : name_read(name, strlen(name), "model", path.model, sizeof path.model, &path.model_bytes, reason);

@@ -4,6 +4,7 @@
 #include "daemon/core/lifecycle/admit.h"
 
 #include <errno.h>
+#include <inttypes.h>
 #include <stdlib.h>
 
 #include "daemon/core/catalog/catalog.h"
@@ -55,9 +56,13 @@ int service_admit(struct service *service, struct model *model, struct model *ot
 			.pid = -1,
 		};
 
-		service_event_about(service, &about, "%s: replaced by a new registration", model->name);
+		service_event_about(service, &about, "%s: a new run replaces run %016" PRIx64, model->name,
+		                    replaced->facts.average_id);
 		service_remove(service, replaced);
 	}
+	/* The notice says under which id the previous run is archived, also if that run was only on disk. */
+	if (model->notice.report[0])
+		service_event(service, EVENT_NOTICE, model->name, 0, "%s: %s", model->name, model->notice.report);
 	service_include(service, model, inherits ? other : NULL);
 	return 0;
 }

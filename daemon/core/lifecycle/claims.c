@@ -190,8 +190,9 @@ static void claim_lose(struct service *service, struct name_claim *claim, const 
 		return;
 	state_set(claim, NAME_LOST);
 	service_event(service, EVENT_ERROR, claim->name, STATUS_EBUSY,
-		      "%s: a daemon on %s has taken over the name: this daemon writes its own run no more", claim->name,
-		      job->holder.node[0] ? job->holder.node : "another node");
+		      "%s: a daemon on %s has taken over the name: this daemon no longer saves its own run of that "
+		      "name",
+		      claim->name, job->holder.node[0] ? job->holder.node : "another node");
 	/* A checkpoint that fails is what warns the trainer. */
 	for (struct model *model = models_of(service, claim); model; model = LIST_NEXT(model, name_link)) {
 		checkpoint_hasten(service, model);
@@ -250,7 +251,7 @@ static void done(struct service *service, const struct instant *now, struct mode
 	}
 	if (job->claim.dead_beat != 0)
 		service_event(service, EVENT_WARNING, claim->name, 0,
-			      "%s: the daemon on %s has gone silent: taking over the name", claim->name,
+			      "%s: the daemon on %s has stopped responding: taking over the name", claim->name,
 			      claim->holder.node);
 	state_set(claim, NAME_HELD);
 	claim->used_ms = now->monotonic_ms;
@@ -363,8 +364,8 @@ static int writer_admit(struct call *call, struct name_claim *claim, uint64_t pa
 	if (claim->is_stuck)
 		return reason_set(
 			&call->reason, STATUS_EBUSY,
-			"the daemon on %s has died while it had the name '%s', and its claim in %.200s/claims "
-			"cannot be removed: check the permissions there, the free space and your quota",
+			"the daemon on %s has died while it was using the name '%s', and its lock file in "
+			"%.200s/claims cannot be removed: check the permissions there, the free space and your quota",
 			claim->holder.node, claim->name, call->service->facts.state_dir);
 	/* A holder that was alive may have died since. */
 	if (!call->expired && (claim->alive_ms == 0 || now_ms < claim->alive_ms + patience_ms ||

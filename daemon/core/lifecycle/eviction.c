@@ -98,9 +98,10 @@ static void discard(struct service *service, struct model *model, const struct m
 
 	if (versions_newest(&model->versions) && model->checkpoint.owns && catalog_note_saved(service, model) != 0)
 		return;
-	service_event_about(service, &about, "%s: removed to make room for '%s': %s, its trainer has gone, and nobody reads it",
+	service_event_about(service, &about,
+	                    "%s: removed to make room for '%s': %s, its trainer has exited, and it has no readers",
 	                    model->name, applicant->name,
-	                    versions_newest(&model->versions) ? "nobody gave it a name" : "nothing was averaged");
+	                    versions_newest(&model->versions) ? "it is unnamed" : "it has no updates");
 	unload(service, model);
 }
 
@@ -156,9 +157,10 @@ static void verified(struct service *service, const struct instant *now, struct 
 	} else if (catalog_note_saved(service, model) != 0) {
 		postpone(service, now, model);
 	} else {
-		service_event(service, EVENT_NOTICE, model->name, 0, "%s: it has no trainer any more: step %" PRIu64 " is on disk, where it "
-		              "is read when somebody asks for it, and %" PRIu64 " MiB of memory are free", model->name,
-		              job->checkpoint.step, model_bytes_held(model) >> 20);
+		service_event(service, EVENT_NOTICE, model->name, 0,
+		              "%s: unloaded, because it has no trainer: step %" PRIu64 " is on disk, and %" PRIu64 " "
+		              "MiB of memory were freed",
+		              model->name, job->checkpoint.step, model_bytes_held(model) >> 20);
 		unload(service, model);
 	}
 }

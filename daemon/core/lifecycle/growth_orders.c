@@ -58,11 +58,12 @@ static void slot_refused(const struct service *service, struct model *model, int
 {
 	model->growth.wish = GROWTH_REFUSED;
 	if (!model->growth.told && code != STATUS_ESHUTDOWN)
-		service_event(service, EVENT_WARNING, model->name, code, "%s: %s, because it gets no further slot: %s",
+		service_event(service, EVENT_WARNING, model->name, code,
+		              "%s: %s, because there is no memory for another copy of the EMA: %s",
 			      model->name,
 			      versions_whole_count(&model->versions) == HOLES_SLOT_COUNT && model->versions.former >= 0
 				      ? "if all its trainers end at once, the nodes may have no step in common"
-				      : "updates wait for readers of the average, and for the disk",
+				      : "updates have to wait for readers and checkpoints",
 			      reason->text[0] ? reason->text : status_text(code));
 	model->growth.told = true;
 }
@@ -140,7 +141,8 @@ static void stage_refused(const struct service *service, const struct model *mod
 	at->growth.wish = GROWTH_REFUSED;
 	if (!at->growth.told && code != STATUS_ESHUTDOWN)
 		service_event(service, EVENT_WARNING, model->name, code,
-		              "%s: rank %" PRIu32 " waits until its last push is averaged, because it gets no further stage: %s",
+		              "%s: rank %" PRIu32 " has to wait for each push to be averaged, because there is no "
+		              "memory for another staging buffer: %s",
 		              model->name, rank, reason->text[0] ? reason->text : status_text(code));
 	at->growth.told = true;
 }

@@ -42,7 +42,7 @@ static int fail(struct service *service, struct load *load, enum load_error erro
 	/* Repeated attempts are logged once. The message about memory has other numbers each time. */
 	if (!service->stopping &&
 	    (note->error != error || (error != LOAD_NO_MEMORY && strcmp(note->why.text, why) != 0)))
-		service_event(service, EVENT_ERROR, note->name, code, "%s stays on disk: %s",
+		service_event(service, EVENT_ERROR, note->name, code, "%s cannot be loaded from disk: %s",
 			      reading_path(&load->reading).text, why);
 	if (!load->has_failed || is_lack_of_room(error)) {
 		(void)load_note_error(service, note->name, error, why);
@@ -190,8 +190,8 @@ static void profiles_resume(struct service *service, struct model *model, const 
 		return;
 	profile_change_drop(model, &service->host);
 	service_event(service, EVENT_ERROR, model->name, code,
-		      "%s: its profiles are those of step %" PRIu64 ", and not as they "
-		      "were changed since: %s",
+		      "%s: using the profiles of step %" PRIu64 ", because later changes to them cannot be restored: "
+		      "%s",
 		      model->name, generation->step, reason.text[0] ? reason.text : status_text(code));
 }
 

@@ -160,13 +160,14 @@ static int residents_enqueue(struct service *service, const struct job_scan *sca
 	uint64_t count = 0;
 
 	for (size_t i = 0; i < scan->count; i++) {
-		char name[MODEL_NAME_BYTES_MAX + 1];
+		char name[MODEL_NAME_BYTES_MAX + 1], base[MODEL_NAME_BYTES_MAX + 1];
 		struct load_note *note;
+		uint64_t step;
 
 		if (!generation_directory_parse(scan->names[i], name))
 			continue;
 		if (!service_find(service, name, strlen(name)))
-			count++;
+			count += !version_name_parse(name, base, &step); /* MODEL@STEP is a scored version of MODEL */
 		else if ((note = load_note_get(service, name)))
 			enqueue(service->loader, note);
 		else
@@ -174,8 +175,7 @@ static int residents_enqueue(struct service *service, const struct job_scan *sca
 	}
 	if (!service->catalog->has_scanned && count > 0)
 		service_event(service, EVENT_NOTICE, NULL, 0,
-			      "on disk: %" PRIu64 " model%s, read when somebody asks for %s", count,
-			      count == 1 ? "" : "s", count == 1 ? "it" : "them");
+			      "on disk: %" PRIu64 " model%s, loaded on demand", count, count == 1 ? "" : "s");
 	return 0;
 }
 
@@ -185,11 +185,12 @@ static void scan_fail(struct service *service, const struct instant *now, int co
 
 	shortage_note(service, code);
 	if (loader->error)
-		service_event(service, EVENT_ERROR, NULL, code, "checkpoints cannot be looked for: %s", why);
+		service_event(service, EVENT_ERROR, NULL, code, "cannot scan for checkpoints: %s", why);
 	else if (!loader->scan_error.text[0])
 		service_event(
 			service, EVENT_ERROR, NULL, STATUS_EBUSY,
-			"which models are on disk cannot be read: %.300s; it is tried again, and no new run starts meanwhile",
+			"cannot list the models on disk: %.300s; the daemon keeps retrying, and no new run starts "
+			"meanwhile",
 			why);
 	loader->scan = SCAN_FAILED;
 	reason_set(&loader->scan_error, 0, "%s", why);
@@ -362,29 +363,30 @@ int loader_check(const struct service *service, const char *name, struct reason 
 	if (!unloaded.exists)
 		return !why[0] ? 0
 			       : reason_set(reason, STATUS_EBUSY,
-					    "model '%s' may be on disk, and that cannot be read: %.300s; the "
-					    "daemon tries again, and no new run replaces it meanwhile",
+					    "cannot check whether model '%s' is on disk: %.300s; the daemon tries "
+					    "again, and no new run replaces it meanwhile",
 					    name, why);
 	switch (unloaded.error) {
 	case LOAD_NO_ROOM:
-		return reason_set(reason, STATUS_ELIMIT, "model '%s' is on disk, and there is no room for it: %s", name,
-				  why);
+		return reason_set(reason, STATUS_ELIMIT,
+				  "model '%s' is on disk, but loading it would exceed a limit: %s", name, why);
 	case LOAD_NO_MEMORY:
-		return reason_set(reason, STATUS_EMEMORY, "model '%s' is on disk, and there is no memory for it: %s",
+		return reason_set(reason, STATUS_EMEMORY,
+		                  "model '%s' is on disk, but there is not enough memory to load it: %s",
 				  name, why);
 	case LOAD_FOREIGN:
 		return reason_set(reason, STATUS_EEXISTS,
-				  "model '%s' is on disk, and this emad cannot take it up: %.300s; "
-				  "resume=never starts another one in its place",
+				  "model '%s' is on disk, but this emad cannot load it: %.300s; resume=never starts a "
+				  "new run",
 				  name, why);
 	case LOAD_OK:
 	case LOAD_CONFLICT:
-		return reason_set(reason, STATUS_EBUSY, "model '%s' is on disk, and has not been read yet", name);
+		return reason_set(reason, STATUS_EBUSY, "model '%s' is still being loaded from disk: try again", name);
 	case LOAD_UNREADABLE:
 		break;
 	}
 	return reason_set(reason, STATUS_EBUSY,
-			  "model '%s' is on disk, and cannot be read: %.300s; the daemon tries again, and "
-			  "no new run replaces it meanwhile",
+			  "model '%s' is on disk, but cannot be read: %.300s; the daemon tries again, and no new run "
+			  "replaces it meanwhile",
 			  name, why);
 }

@@ -16,6 +16,7 @@
 #include "daemon/core/store/checkpoint.h"
 #include "daemon/core/store/cleanup.h"
 #include "daemon/core/store/save.h"
+#include "proto/util/shell_word.h"
 
 /* ---- a copy ------------------------------------------------------------------------------------------------------ */
 
@@ -26,7 +27,7 @@ static void copied(struct service *service, const struct instant *now, struct mo
 		service->counters.checkpoints_written++;
 		model->scored.copied_version = job->save.name.version;
 		notice_add(&model->notice, NOTICE_ARCHIVED,
-		           "the averages of step %" PRIu64 ", with all their profiles and tensors, are archived as run %016"
+		           "the EMAs of step %" PRIu64 ", with all their profiles and tensors, are archived as run %016"
 		           PRIx64 " ('emactl history' lists it)", job->save.name.step, job->save.run.id);
 		service_event(service, EVENT_NOTICE, model->name, 0, "%s: step %" PRIu64 " is archived as run %016" PRIx64, model->name,
 		              job->save.name.step, job->save.run.id);
@@ -54,8 +55,8 @@ int replace_archive_copy(struct call *call, struct model *model)
 	if (!checkpoint_possible(call->service)) {
 		model->scored.copied_version = newest->version;
 		notice_add(&model->notice, NOTICE_LOST,
-		           "the averages of the profiles and tensors that are gone were deleted, not archived: the daemon "
-		           "has no state directory");
+		           "the EMAs of the removed profiles and tensors were deleted, not archived: the daemon has "
+		           "no state directory");
 		return 0;
 	}
 	call->waits = model;
@@ -103,8 +104,10 @@ int replace_flush(struct call *call, struct model *model)
 static void archived_describe(struct notice *notice, const char *name, uint64_t step, uint64_t id)
 {
 	notice_add(notice, NOTICE_ARCHIVED,
-	           "the previous run under this name (step %" PRIu64 ") is archived as run %016" PRIx64 ", and 'emactl rollback "
-	           "%s --run %016" PRIx64 "' restores it", step, id, name, id);
+	           "the previous run under this name (step %" PRIu64 ") is archived as run %016" PRIx64
+	           ", and 'emactl rollback "
+	           "%s --run %016" PRIx64 "' restores it",
+	           step, id, shell_word(name).text, id);
 }
 
 void replace_describe(const struct service *service, const char *name, struct notice *ret_notice)
@@ -144,6 +147,9 @@ uint64_t replace_fork(struct service *service, struct model *model, uint64_t ste
 		checkpoint->owns = checkpoint->suspects = false;
 		checkpoint->version = checkpoint->former_version = checkpoint->interim_version = 0;
 		checkpoint->file_count = 0;
+		service_event(service, EVENT_NOTICE, model->name, 0,
+		              "%s: the steps after %" PRIu64 " are archived as run %016" PRIx64 "; the run's new id is %016" PRIx64,
+		              model->name, step, metadata->parent, metadata->average_id);
 	} else if (!model_is_forking(model)) {
 		return 0;
 	} else if (step < metadata->fork_step) {
@@ -202,7 +208,8 @@ void replace_sweep(struct service *service, struct model *model)
 	if (has_failed && replace_undo_restore(service, model))
 		return;
 	service_event(service, has_failed ? EVENT_WARNING : EVENT_NOTICE, model->name, 0,
-		      "%s: its trainer has gone before it resumed: the run on disk stays the current one%s", model->name,
+		      "%s: its trainer exited while it was loading a state: the run on disk stays the current one%s",
+		      model->name,
 		      has_failed ? ", without the steps and scores that could not be written" : "");
 	service_remove(service, model);
 }

@@ -76,7 +76,7 @@ static void manifest_check(struct service *service, const struct instant *now, s
 
 	/* A file system with another run may have been mounted over the model's own. The first release wrote no ids. */
 	if (manifest->facts.average_id != 0 && facts_origin(&manifest->facts) != facts_origin(&model->facts))
-		reason_set(&rollback->reason, 0, "another average");
+		reason_set(&rollback->reason, 0, "another run");
 	else if (lineage_abandons(&model->facts.lineage, manifest->version, manifest->step))
 		find(service, now, model);
 	else
@@ -138,8 +138,9 @@ static int fit(struct model *model, struct reason *reason)
 		return code;
 	if (code)
 		return reason_set(reason, STATUS_EMANIFEST,
-		                  "the checkpoint of step %" PRIu64 " has other tensors: %.200s; 'emactl import' makes a model of "
-		                  "its files", generation->step, difference.text);
+		                  "the checkpoint of step %" PRIu64 " has other tensors: %.200s; use 'emactl import' "
+		                  "to load its files as a new model",
+		                  generation->step, difference.text);
 	for (uint32_t p = 0; p < generation->profile_count; p++)
 		profiles[p] = generation->profiles[p].profile;
 	code = geometry_create(model->manifest, profiles, generation->profile_count, MODEL_METADATA_BYTES, &geometry,
@@ -192,9 +193,10 @@ static int nothing(struct call *call, const struct model *model, uint64_t step)
 			oldest = versions->slots[i]->step;
 	hint_write(call, model, hint, sizeof hint);
 	return reason_set(&call->reason, STATUS_ENOVERSION,
-	                  "model '%.80s' keeps no version of step %" PRIu64 " or earlier: the oldest of its %" PRIu32
-	                  " slots holds step %" PRIu64 "%s%.150s%.180s", model->name, step, versions->slot_count, oldest,
-	                  looked ? ", and on disk is " : "", model->rollback.reason.text, hint);
+	                  "model '%.80s' keeps no version of step %" PRIu64 " or earlier: the oldest in memory "
+	                  "(%" PRIu32 " slots) is step %" PRIu64 "%s%.150s%.180s",
+	                  model->name, step, versions->slot_count, oldest,
+	                  looked ? "; on disk: " : "", model->rollback.reason.text, hint);
 }
 
 static struct rollback_target target_in_slot(const struct model *model, uint32_t slot)

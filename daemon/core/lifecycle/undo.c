@@ -20,6 +20,7 @@
 #include "daemon/core/store/job.h"
 #include "daemon/core/store/snapshots.h"
 #include "proto/util/name.h"
+#include "proto/util/shell_word.h"
 
 struct undo_hold {
 	LIST_ENTRY(undo_hold) link;
@@ -124,14 +125,16 @@ static void applied_log(struct service *service, const struct store_job *job)
 		return;
 	if (job->status != 0 && undo->noted_count > 0)
 		service_event(service, EVENT_ERROR, job->name, job->status,
-			      "%s: its job has made no update, but its loads cannot be undone: %s; 'emactl rollback %s "
-			      "--run %016" PRIx64 "' restores the run",
-			      job->name, store_job_message(job), job->name, undo->noted[0].id);
+			      "%s: a job loaded a state and exited without training, and the previous run could not "
+			      "be restored: %s; 'emactl rollback %s --run %016" PRIx64 "' restores the run",
+			      job->name, store_job_message(job), shell_word(job->name).text, undo->noted[0].id);
 	else if (job->status != 0)
 		service_event(service, EVENT_ERROR, job->name, job->status,
-			      "%s: its job has made no update, but its loads cannot be undone: %s; 'emactl history %s' "
-			      "lists the runs, and 'emactl rollback %s --run ID' restores one",
-			      job->name, store_job_message(job), job->name, job->name);
+			      "%s: a job loaded a state and exited without training, and the previous run could not "
+			      "be restored: %s; 'emactl history %s' lists the runs, and 'emactl rollback %s --run ID' "
+			      "restores one",
+			      job->name, store_job_message(job), shell_word(job->name).text,
+			      shell_word(job->name).text);
 	else if (undo->noted_count > 0)
 		service_event(service, job->reason.text[0] ? EVENT_WARNING : EVENT_NOTICE, job->name, 0,
 			      "%s: its trainer has %s before its first update: run %016" PRIx64

@@ -39,9 +39,11 @@ bool average_id_replaces(uint64_t id, uint64_t other)
 
 int average_undecided(uint64_t step, struct reason *reason)
 {
-	return reason_set(reason, STATUS_EEXISTS, "another average of step %" PRIu64 " has come into its place since this one began, "
-	                  "perhaps with a file system that was mounted late, and stays: to resume that one, 'emactl remove' this "
-	                  "one and start the training again; to replace it, start with resume=never", step);
+	return reason_set(reason, STATUS_EEXISTS,
+	                  "another run (step %" PRIu64 ") has appeared on disk under this name, perhaps because a "
+	                  "file system was mounted late. To resume it, 'emactl remove' the current run and restart "
+	                  "training; to replace it, start with resume=never",
+	                  step);
 }
 
 uint64_t average_id_of(uint64_t written, const char *model)

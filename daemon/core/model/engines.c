@@ -25,11 +25,12 @@ int engines_note(struct engines *engines, struct text place, const uint64_t *ste
 	uint32_t i = 0;
 
 	if (!name_write(place, engine.name))
-		return reason_set(reason, STATUS_EARGUMENT, "an engine is named by its host and port, as gpu1:30000");
+		return reason_set(reason, STATUS_EARGUMENT,
+		                  "an engine must be given as host and port, such as gpu1:30000");
 	while (i < engines->count && strcmp(engines->items[i].name, engine.name) != 0)
 		i++;
 	if (i == ENGINE_COUNT_MAX)
-		return reason_set(reason, STATUS_ELIMIT, "%d engines of a model are shown, and there are more: the others are left out",
+		return reason_set(reason, STATUS_ELIMIT, "only the first %d inference engines of a model are shown",
 		                  ENGINE_COUNT_MAX);
 	engines->items[i] = engine;
 	engines->count += i == engines->count;

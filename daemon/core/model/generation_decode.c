@@ -456,7 +456,8 @@ static int text_decode(const char *text, size_t text_bytes, bool has_files, stru
 		code = corrupt(reason, "{");
 	if (!code && number_get(&source, "format") != GENERATION_FORMAT)
 		code = reason_set(reason, STATUS_EVERSION,
-		                  "its format is %" PRIu64 ", this daemon reads format %d: start the emad that wrote it",
+		                  "its format is %" PRIu64 ", but this daemon reads format %d: use the emad version "
+		                  "that wrote it",
 		                  number_get(&source, "format"), GENERATION_FORMAT);
 	if (!code)
 		code = facts_decode(&source, &generation, reason);
@@ -487,8 +488,9 @@ int generation_decode(const char *text, size_t text_bytes, struct generation *re
 {
 	if (!generation_text_check(text, text_bytes))
 		return reason_set(reason, STATUS_ECORRUPT,
-		                  "its manifest.json is cut off or damaged: the checksum at its end is not that of the %zu "
-		                  "bytes before", text_bytes);
+		                  "its manifest.json is truncated or damaged: the checksum of its %zu bytes does not "
+		                  "match",
+		                  text_bytes);
 	return text_decode(text, text_bytes, true, ret_generation, reason);
 }
 

@@ -38,7 +38,7 @@ void owner_text(const struct owner *owner, char text[OWNER_TEXT_BYTES])
 	else if (owner->token[0])
 		snprintf(text, OWNER_TEXT_BYTES, "token '%s'", owner->token);
 	else
-		snprintf(text, OWNER_TEXT_BYTES, "those whose user is not known");
+		snprintf(text, OWNER_TEXT_BYTES, "unidentified users");
 }
 
 const struct owner *owner_of_memory(const struct model *model)

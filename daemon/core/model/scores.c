@@ -257,12 +257,15 @@ static int name_admit(json_t *scores, const struct score *score, struct reason *
 		if (names[n].step < oldest.step)
 			oldest = names[n];
 	if (oldest.step >= score->step / 2)
-		return reason_set(reason, STATUS_ELIMIT, "a model has scores of at most %d names, and '%s' would be one more: all of them have "
-		                  "been given in the second half of the training", SCORE_NAME_COUNT_MAX, score->name);
+		return reason_set(reason, STATUS_ELIMIT,
+		                  "a run can have at most %d metrics, so '%s' cannot be added: score fewer metrics",
+		                  SCORE_NAME_COUNT_MAX, score->name);
 	snprintf(gone, sizeof gone, "%s", oldest.name);
 	name_drop(scores, gone);
-	reason_set(reason, 0, "the scores of '%s', which end at step %" PRIu64 ", make room for '%s': there are at most %d names", gone,
-	           oldest.step, score->name, SCORE_NAME_COUNT_MAX);
+	reason_set(reason, 0,
+	           "the scores of '%s' (last given at step %" PRIu64 ") are dropped to make room for '%s': a run can "
+	           "have at most %d metrics",
+	           gone, oldest.step, score->name, SCORE_NAME_COUNT_MAX);
 	return 0;
 }
 

@@ -253,7 +253,7 @@ static void engines_write(struct exposition *page, const struct service *service
 {
 	for (int what = 0; what < 2; what++) {
 		if (what == 0)
-			exposition_family(page, GAUGE, "emad_engine_step", "", "step of the average that an inference engine has loaded");
+			exposition_family(page, GAUGE, "emad_engine_step", "", "step of the EMA that an inference engine has loaded");
 		else
 			exposition_family(page, GAUGE, "emad_engine_lag_steps", "steps", "steps from there to the newest version");
 		LIST_EACH (model, &service->models, link) {
@@ -331,14 +331,14 @@ PROFILE_VALUE(kept_step)
 }
 
 static const struct profile_metric profile_metrics[] = {
-	{ "emad_profile_updates", "", "updates since the start of the average", profile_updates },
+	{ "emad_profile_updates", "", "updates since the start of the EMA", profile_updates },
 	{ "emad_profile_decay", "", "decay of the latest update", decay },
 	{ "emad_profile_drift", "",
-	  "distance of the latest push from the average before it, over all averaged elements", drift },
+	  "distance of the latest push from the EMA before it, over all averaged elements", drift },
 	{ "emad_profile_value_norm", "", "norm of the latest push, over all averaged elements", value_norm },
-	{ "emad_profile_nonfinite_tensors", "tensors", "tensors whose average holds NaN or infinity", nonfinite },
-	{ "emad_profile_image_bytes", "bytes", "size of the average as a file", image },
-	{ "emad_profile_snapshot_step", "", "step of the newest average kept on disk", kept_step },
+	{ "emad_profile_nonfinite_tensors", "tensors", "tensors whose EMA holds NaN or infinity", nonfinite },
+	{ "emad_profile_image_bytes", "bytes", "size of the EMA as a file", image },
+	{ "emad_profile_snapshot_step", "", "step of the newest EMA kept on disk", kept_step },
 };
 
 static void profile_metric_write(struct exposition *page, const struct service *service, const struct profile_metric *metric)

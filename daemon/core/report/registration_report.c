@@ -23,7 +23,7 @@ static enum difference tensor_compare(const struct tensor *here, const struct te
 
 void registration_difference(const struct manifest *here, const struct manifest *model, char *text, size_t capacity)
 {
-	static const char *const words[SAME] = { "new", "gone", "of another shape", "of another dtype" };
+	static const char *const words[SAME] = { "new", "removed", "with a different shape", "with a different dtype" };
 	char names[SAME][160] = { "" };
 	uint32_t counts[SAME] = { 0 };
 	size_t used = 0;
@@ -102,10 +102,11 @@ bool registration_prefix(const struct manifest *here, const struct manifest *mod
 	size_t there = prefix_find(here, model, &name), bytes = there > 0 ? there : prefix_find(model, here, &name);
 
 	if (bytes > 0)
-		(void)reason_set(reason, STATUS_EMANIFEST, "the names %s begin with '%.*s', and those %s do not, so no tensor can be "
+		(void)reason_set(reason, STATUS_EMANIFEST,
+		                 "the tensor names %s begin with '%.*s', and those %s do not, so no tensor can be "
 		                 "resumed",
-		                 there > 0 ? "in the average" : "here", (int)(bytes < 60 ? bytes : 60), name,
-		                 there > 0 ? "here" : "in the average");
+		                 there > 0 ? "in the stored run" : "here", (int)(bytes < 60 ? bytes : 60), name,
+		                 there > 0 ? "here" : "in the stored run");
 	return bytes > 0;
 }
 
@@ -133,16 +134,16 @@ static const char *pattern_mistake(const struct manifest *manifest, const char *
 	char canonical[PATTERN_BYTES_MAX + 1];
 
 	if (strstr(pattern, "[^"))
-		return " (WRITE [!a-z] FOR OTHERS THAN a-z)";
+		return " (negate a set as [!a-z])";
 	if (has_matched)
 		return "";
 	if (strpbrk(pattern, "|^$\\(){}\"'"))
-		return " (A PATTERN HAS * ? [a-z] AND LETTERS ALONE, without quotes)";
+		return " (patterns are globs with * ? [a-z], without quotes)";
 	if (strpbrk(pattern, ", "))
-		return " (A RULE HAS ONE PATTERN: write one for each)";
+		return " (a rule takes one pattern: write a rule for each)";
 	if (tensor_name_canonical(pattern, strlen(pattern), canonical, sizeof canonical) < strlen(pattern))
-		return " (NAMES ARE WITHOUT WHAT WRAPPERS ADD, such as 'module.')";
-	return pattern_is_part(manifest, pattern) ? " (A PATTERN IS FOR THE WHOLE NAME: write * where more may stand)" : "";
+		return " (omit the prefixes that wrappers add, such as 'module.')";
+	return pattern_is_part(manifest, pattern) ? " (a pattern must match the whole name: add * before or after it)" : "";
 }
 
 /* "ema: 2 averaged, 1 frozen, 3 by copy=*.running_*, NO TENSOR matches drop=head.*" */
@@ -191,24 +192,36 @@ static bool rule_is_mistaken(const struct model *model, const struct profile *pr
 	return true;
 }
 
-static bool has_mistakes(const struct model *model)
+/* Names each rule that is mistaken, and says what is wrong with it; "": there is none. */
+static struct reason mistakes_describe(const struct model *model)
 {
-	const struct geometry *geometry = model->geometry;
+	struct reason mistakes = { "" };
 
-	for (uint32_t p = 0; p < geometry->profile_count; p++)
-		for (uint32_t rule = 0; rule < geometry->profiles[p].rule_count; rule++)
-			if (rule_is_mistaken(model, &geometry->profiles[p], rule))
-				return true;
-	return false;
+	for (uint32_t p = 0; p < model->geometry->profile_count; p++) {
+		const struct profile *profile = &model->geometry->profiles[p];
+
+		for (uint32_t r = 0; r < profile->rule_count; r++) {
+			const struct profile_rule *rule = &profile->rules[r];
+			const size_t used = strlen(mistakes.text);
+
+			if (rule_is_mistaken(model, profile, r))
+				sentence_set(mistakes.text + used, sizeof mistakes.text - used,
+				             "%sprofile '%s' probably has a mistake in the rule %s=%s%s", used > 0 ? "; " : "",
+				             profile->name, schedule_entry_name(rule->entry), rule->pattern,
+				             pattern_mistake(model->manifest, rule->pattern, false));
+		}
+	}
+	return mistakes;
 }
 
 void registration_warning(const struct model *model, bool adapts, uint32_t rank, const char *doubt, char *text, size_t capacity)
 {
+	const struct reason mistakes = rank == 0 ? mistakes_describe(model) : (struct reason){ "" };
 	const char *const sentences[] = {
 		model->notice.epoch == model->segments.records[rank].epoch ? model->notice.warning : "",
 		adapts && model_newest_is_old(model) && !registration_goes_on(model->manifest, model->old_average.geometry->manifest)
-			? "the average has none of these tensors, and is reset" : "",
-		rank == 0 && has_mistakes(model) ? "some rules do not do what is meant" : "",
+			? "the stored run has none of the model's tensors, so the EMA is reset" : "",
+		mistakes.text,
 		rank == 0 ? doubt : "",
 	};
 
@@ -230,20 +243,20 @@ bool registration_standing(const struct model *model, const struct request *requ
 	text[0] = '\0';
 	if (request->present & REQUEST_HAS(average_id)) {
 		if (is_new)
-			snprintf(text, capacity, "the daemon has lost this average: it restarts from the next push");
+			snprintf(text, capacity, "the daemon has lost this EMA: it restarts from the next push");
 		else
-			snprintf(text, capacity, "the daemon has lost this registration: the average resumes from step %" PRIu64,
+			snprintf(text, capacity, "the trainer has reconnected: the EMA resumes from step %" PRIu64,
 			         model->facts.step);
 		return false;
 	}
 	if (is_new || !is_silent || !model->facts.has_step || start_step >= model->facts.step)
 		return false;
 	if (start_step == 0)
-		snprintf(text, capacity, "the existing average resumes from step %" PRIu64 "; resume=never starts a new run",
+		snprintf(text, capacity, "found a stored run at step %" PRIu64,
 		         model->facts.step);
 	else
 		snprintf(text, capacity,
-		         "training starts at step %" PRIu64 ", but the average is already at step %" PRIu64 ": rewind=back rolls it "
+		         "training starts at step %" PRIu64 ", but the EMA is already at step %" PRIu64 ": rewind=back rolls it "
 		         "back, rewind=continue keeps it and accepts the earlier steps, resume=never starts a new run",
 		         start_step, model->facts.step);
 	return start_step > 0;
@@ -274,7 +287,7 @@ static void memory_report(const struct model *model, FILE *file)
 	bytes_print(model->payload_bytes, file);
 	fputs(" of weights, ", file);
 	bytes_print(model_bytes(model), file);
-	fputs(" here", file);
+	fputs(" in the daemon", file);
 	if (!model->grows)
 		return;
 	fputs(", and up to ", file);
@@ -294,7 +307,7 @@ void registration_report(const struct model *model, char *text, size_t capacity)
 		profile_report(model, &model->geometry->profiles[p], file);
 	}
 	if (model->changes)
-		fprintf(file, "; since the registration before: %s", model->changes);
+		fprintf(file, "; tensors changed since the last registration: %s", model->changes);
 	memory_report(model, file);
 	fclose(file);
 	/* fmemopen ends a full buffer without its NUL. */

@@ -444,7 +444,7 @@ static json_t *awaited(const struct model *model)
 	uint64_t step;
 
 	if (update_awaited_voter(model, &voter, &step))
-		return json_sprintf("%s to agree to step %" PRIu64, voter.text, step);
+		return json_sprintf("%s to confirm step %" PRIu64, voter.text, step);
 	for (uint32_t r = 0; r < model->world; r++) {
 		int32_t rank = update_awaited_rank(model, r, &step);
 

@@ -110,11 +110,11 @@ static void best_write(struct exposition *page, const struct model *model)
 
 void metrics_scores_write(struct exposition *page, const struct service *service)
 {
-	exposition_family(page, GAUGE, "emad_score", "", "the latest score of an average");
+	exposition_family(page, GAUGE, "emad_score", "", "the latest score of an EMA");
 	LIST_EACH (model, &service->models, link)
 		if (model_is_listed(model))
 			latest_write(page, model);
-	exposition_family(page, GAUGE, "emad_best_score", "", "the best score of a model, and of which average it is");
+	exposition_family(page, GAUGE, "emad_best_score", "", "the best score of a model, and of which EMA it is");
 	LIST_EACH (model, &service->models, link)
 		if (model_is_listed(model))
 			best_write(page, model);

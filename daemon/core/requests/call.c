@@ -73,7 +73,7 @@ int call_rank(struct call *call, struct model **ret_model, uint32_t *ret_rank)
 	if (call->request->rank >= (*ret_model)->world)
 		/* A model from disk may have had fewer ranks. Then STATUS_ENOMODEL has this rank's trainer register again. */
 		return reason_set(&call->reason, model_was_registered(*ret_model) ? STATUS_EARGUMENT : STATUS_ENOMODEL,
-				  "rank %" PRIu64 " is not there: the model has %" PRIu32 " ranks, counted from 0",
+				  "rank %" PRIu64 " is out of range: the model has %" PRIu32 " ranks, counted from 0",
 				  call->request->rank, (*ret_model)->world);
 	*ret_rank = (uint32_t)call->request->rank;
 	return rights_check_rank(call, *ret_model, *ret_rank);
@@ -107,7 +107,7 @@ int call_step_late(struct call *call, const char *name, uint64_t newest_step)
 {
 	bool is_exact = call->request->present & REQUEST_HAS(step);
 
-	reason_set(&call->reason, 0, "no version of step %" PRIu64 "%s came in time: the newest version of '%s' holds step %" PRIu64,
+	reason_set(&call->reason, 0, "timed out waiting for step %" PRIu64 "%s: '%s' is at step %" PRIu64,
 		   is_exact ? call->request->step : call->request->min_step, is_exact ? "" : " or later", name, newest_step);
 	if (is_exact)
 		(void)steps_name_archived(call->service, name, call->request->step, &call->reason);
@@ -155,8 +155,8 @@ int call_wire(struct call *call, enum dtype *ret_wire)
 		return 0;
 	if (text_copy(request->dtype, name, sizeof name) != 0 || !dtype_parse(name, &wire) || !dtype_is_float(wire) ||
 	    wire == DTYPE_F64 || (sends && dtype_bytes(wire) < 2))
-		return reason_set(&call->reason, STATUS_EARGUMENT, "%s cannot travel as '%.*s', but as F32, F16%s",
-		                  sends ? "pushes" : "averages", text_shown_bytes(request->dtype), request->dtype.bytes,
+		return reason_set(&call->reason, STATUS_EARGUMENT, "%s cannot be sent as '%.*s': use F32, F16%s",
+		                  sends ? "pushes" : "EMAs", text_shown_bytes(request->dtype), request->dtype.bytes,
 		                  sends ? " or BF16" : ", BF16, F8_E4M3 or F8_E5M2");
 	*ret_wire = wire;
 	return 0;

@@ -29,8 +29,8 @@ static int check(struct call *call, const struct model *model)
 	if (model->checkpoint.version > 0)
 		snprintf(on_disk, sizeof on_disk, "step %" PRIu64, model->checkpoint.step);
 	return reason_set(&call->reason, STATUS_EBUSY,
-	                  "model '%s' cannot be written now: its tensors were changed at step %" PRIu64
-	                  ", and their average starts with the next push: push once, and retry (on disk: %s)",
+	                  "model '%s' cannot be written now: its tensors were changed at step %" PRIu64 ", and it has "
+	                  "had no update since: push once, and retry (on disk: %s)",
 	                  model->name, newest->step, on_disk);
 }
 
@@ -134,8 +134,8 @@ int checkpoint_keep_handle(struct call *call)
 	if (code || !job)
 		return code ? code : mark_submit(call, model);
 	if (job->status == STATUS_ENOVERSION)
-		return reason_set(&call->reason, job->status, "'%s' has no checkpoint of step %" PRIu64 ": on disk is %s", model->name,
-		                  call->request->step, job->reason.text);
+		return reason_set(&call->reason, job->status, "'%s' has no checkpoint of step %" PRIu64 "; on disk: %s",
+		                  model->name, call->request->step, job->reason.text);
 	if (job->status != 0)
 		return reason_set(&call->reason, job->status, "%s", store_job_message(job));
 	reply_set(&reply, step, job->mark.name.step);
@@ -185,8 +185,9 @@ int rollback_handle(struct call *call)
 	int code;
 
 	if (call->request->present & REQUEST_HAS(aside) && call->request->aside)
-		return looks ? reason_set(&call->reason, STATUS_EARGUMENT, "aside cannot be combined with dry_run: 'history' lists the "
-		                          "archived runs without changing anything")
+		return looks ? reason_set(&call->reason, STATUS_EARGUMENT,
+		                          "aside cannot be combined with dry_run: use 'emactl history' to list the "
+		                          "archived runs")
 		             : runs_restore(call);
 	code = call_model(call, &model);
 	if (code)
@@ -210,7 +211,7 @@ int rollback_handle(struct call *call)
 		return rollback_reply(call, outcome_of(&target, last_version, last_step));
 	}
 	for (uint32_t r = 0; r < model->world; r++)
-		update_drop_ready(model, r, "the average was rolled back to an earlier step on request",
+		update_drop_ready(model, r, "the EMA was rolled back to an earlier step on request",
 		                  &call->service->counters);
 	(void)rollback_take(call->service, call->now, model, &target, "rolled back");
 	call->service->counters.rewinds++;

@@ -149,7 +149,8 @@ int dispatch_request(struct call *call, const uint8_t *header, size_t header_byt
 		if (!code)
 			code = handlers[request.operation](call);
 		if (code == STATUS_EFENCED && call_is_newer(call))
-			code = reason_set(&call->reason, STATUS_ENOMODEL, "an older trainer has come back first: register this rank again");
+			code = reason_set(&call->reason, STATUS_ENOMODEL,
+			                  "an older trainer of this name reconnected first: register this rank again");
 		if (code < 0)
 			rights_hide(call, code);
 	}

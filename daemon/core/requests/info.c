@@ -28,8 +28,9 @@ static int token_take(struct call *call)
 	token = service->settings.tokens ? tokens_match(service->settings.tokens, call->request->token) : NULL;
 	if (!token) {
 		call->service->counters.requests_denied++;
-		return reason_set(&call->reason, -EACCES, "the daemon does not know this token: see token-file= in [network] of its "
-		                  "configuration, and EMAD_TOKEN_FILE here");
+		return reason_set(&call->reason, -EACCES,
+		                  "the daemon does not know this token: check that the token in EMAD_TOKEN_FILE is "
+		                  "listed in the daemon's token-file=");
 	}
 	service->host.identify(service->host.context, peer->id, token->name);
 	return 0;

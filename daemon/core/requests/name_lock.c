@@ -30,7 +30,7 @@ static int lock_take(struct call *call, const struct name_lock *wanted)
 	LIST_EACH (lock, &call->service->name_locks, link)
 		count += lock->peer == wanted->peer;
 	if (count >= PEER_LOCK_COUNT_MAX)
-		return reason_set(&call->reason, STATUS_ELIMIT, "a connection may lock %d names at a time",
+		return reason_set(&call->reason, STATUS_ELIMIT, "a connection may lock at most %d names at a time",
 				  PEER_LOCK_COUNT_MAX);
 	taken = malloc(sizeof *taken);
 	if (!taken)
@@ -61,7 +61,7 @@ int name_lock_handle(struct call *call)
 		if (lock->client == wanted.client)
 			lock_end(call->service, lock);
 		else if (request->keep)
-			return reason_set(&call->reason, STATUS_EEXISTS, "another job is taking the name '%s'",
+			return reason_set(&call->reason, STATUS_EEXISTS, "another job is starting under the name '%s'",
 					  wanted.name);
 	}
 	code = request->keep ? lock_take(call, &wanted) : 0;

@@ -150,15 +150,17 @@ static int profile_drop(struct call *call, const struct model *model, struct pro
 		if (p != (uint32_t)index)
 			profiles[(*count)++] = geometry->profiles[p];
 		if (correction_needs(geometry->profiles[p].name, &geometry->profiles[index]))
-			return reason_set(&call->reason, STATUS_EPROFILE, "profile '%s' is made of '%s': both go when you remove '%s'",
+			return reason_set(&call->reason, STATUS_EPROFILE,
+			                  "profile '%s' depends on '%s': remove '%s' to delete both",
 			                  geometry->profiles[p].name, name, geometry->profiles[p].name);
 	}
 	code = corrections_complete(profiles, count, &call->reason);
 	if (!code && *count == 0)
 		return reason_set(
 			&call->reason, STATUS_EPROFILE,
-			"'%s' is the only profile of model '%s': a model needs one; 'emactl remove' forgets both", name,
-			model->name);
+			"'%s' is the only profile of model '%s', and cannot be removed: use 'emactl remove' to delete "
+			"the model",
+			name, model->name);
 	return code;
 }
 
@@ -179,7 +181,8 @@ static int profiles_change(struct call *call,
 		return code;
 	model->facts.managed = true;
 	saved_state_change(model);
-	service_event(call->service, EVENT_NOTICE, model->name, 0, "%s: profiles changed on request: %" PRIu32 " now",
+	service_event(call->service, EVENT_NOTICE, model->name, 0,
+	              "%s: profiles changed on request; it now has %" PRIu32,
 	              model->name, model->geometry->profile_count);
 	return profiles_reply(call, model);
 }
@@ -209,7 +212,8 @@ int reschedule_handle(struct call *call)
 	if (!code && (count != model->geometry->profile_count ||
 		      !geometry_is_continued(model->geometry, model->manifest, profiles, count)))
 		code = reason_set(&call->reason, STATUS_EPROFILE,
-				  "these profiles add to or drop from the averages of '%s': register with resume=adapt",
+				  "these profiles change which tensors of '%s' are kept: restart training with them "
+				  "and resume=adapt",
 				  model->name);
 	if (!code)
 		code = profiles_want(call, model, profiles, count);

@@ -60,9 +60,9 @@ static const char *disk_warning(const struct model *model, struct trainer *train
 	if (!trainer->disk_told)
 		reason_set(ret_text, 0, "checkpoints work again: step %" PRIu64 " is on disk", checkpoint->step);
 	else if (checkpoint->version == 0)
-		reason_set(ret_text, 0, "checkpoints fail, and no step is on disk: %s", checkpoint->error.text);
+		reason_set(ret_text, 0, "checkpoints are failing, and no step is on disk: %s", checkpoint->error.text);
 	else
-		reason_set(ret_text, 0, "checkpoints fail, and the last step on disk is %" PRIu64 ": %s",
+		reason_set(ret_text, 0, "checkpoints are failing, and the last step on disk is %" PRIu64 ": %s",
 			   checkpoint->step, checkpoint->error.text);
 	return ret_text->text;
 }
@@ -111,10 +111,10 @@ static int gap_check(struct call *call, const struct model *model, uint64_t step
 			continue;
 		return reason_set(
 			&call->reason, STATUS_EARGUMENT,
-			"step %" PRIu64 " is %" PRIu64 " calls of schedule '%s' after step %" PRIu64
-			", and a gap may have %d: if steps count samples, register with stride=SAMPLES per call "
-			"(it is %" PRIu64 "); if training has restarted, with rewind=continue; if updates have weights, divide "
-			"them all by the same number",
+			"step %" PRIu64 " is too far ahead: %" PRIu64 " updates of schedule '%s' after step "
+			"%" PRIu64 " (the limit is %d). If steps count samples, set stride= to the batch size (it is "
+			"%" PRIu64 "). If training has restarted, use rewind=continue. If you pass weight=, scale it "
+			"down",
 			step, calls, profile->schedule.kind->name, model->facts.step, GAP_CALL_COUNT_MAX, model->facts.stride);
 	}
 	return 0;
@@ -126,14 +126,16 @@ static int weight_check(struct call *call, const struct model *model, double wei
 	const struct profile *profiles = model->geometry->profiles;
 
 	if (!(weight > 0) || !isfinite(weight))
-		return reason_set(&call->reason, STATUS_EARGUMENT, "a push weighs %g: a weight is a finite number above 0", weight);
+		return reason_set(&call->reason, STATUS_EARGUMENT,
+		                  "an update's weight must be a finite number above 0, not %g", weight);
 	if (call->request->present & REQUEST_HAS(profile)) /* the push brings an average, and this says how far its schedule has come */
 		return 0;
 	for (uint32_t p = 0; p < model->geometry->profile_count && weight >= GAP_CALL_COUNT_MAX; p++)
 		if (!schedule_spans_weight(&profiles[p].schedule))
 			return reason_set(&call->reason, STATUS_EARGUMENT,
-			                  "a push weighs %g calls of schedule '%s', which takes less than %d at once: divide all "
-			                  "weights by the same number", weight, profiles[p].schedule.kind->name, GAP_CALL_COUNT_MAX);
+			                  "weight=%g is too large for schedule '%s' (it must be below %d): scale the "
+			                  "update weights to about 1",
+			                  weight, profiles[p].schedule.kind->name, GAP_CALL_COUNT_MAX);
 	return 0;
 }
 
@@ -147,7 +149,8 @@ static int refinement_make(struct call *call, const struct model *model, const s
 		return reason_set(&call->reason, STATUS_EARGUMENT,
 		                  "refine_bytes needs a profile, must be 4 or 8, and must be larger than refine_offset");
 	if (!model_newest_facts(model, (uint32_t)geometry_profile(model->geometry, enclosure->profile)))
-		return reason_set(&call->reason, STATUS_ENOVERSION, "profile '%s' has no average to refine: seed it first", enclosure->profile);
+		return reason_set(&call->reason, STATUS_ENOVERSION, "profile '%s' has no EMA to refine: seed it first",
+		                  enclosure->profile);
 	*ret_refinement = (struct refinement){ (uint8_t)bytes, (uint8_t)offset };
 	return 0;
 }
@@ -165,7 +168,7 @@ static int enclosure_make(struct call *call, const struct model *model, struct e
 	if (!enclosure.seeds && request->present & REQUEST_HAS(updates))
 		return reason_set(
 			&call->reason, STATUS_EARGUMENT,
-			"updates is the counter of a profile that the push is the average of: name the profile");
+			"updates= is allowed only when loading values into a profile: name the profile");
 	if (enclosure.seeds) {
 		code = profile_name_check(request->profile.bytes, request->profile.count, &call->reason);
 		if (!code)
@@ -175,7 +178,8 @@ static int enclosure_make(struct call *call, const struct model *model, struct e
 			code = reason_set(&call->reason, STATUS_ENOPROFILE, "model '%s' has no profile '%s'",
 			                  model->name, enclosure.profile);
 		if (!code && model_newest_facts(model, (uint32_t)index))
-			code = rights_check_discard(call, model->name, &model->facts.owner, "a seed replaces the average");
+			code = rights_check_discard(call, model->name, &model->facts.owner,
+			                            "loading values replaces the EMA");
 		enclosure.updates = request->updates;
 	}
 	if (!code && request->present & REQUEST_HAS(refine_bytes))
@@ -211,12 +215,12 @@ static bool loss_refuses(struct call *call, struct model *model, uint32_t rank, 
 	/* Written so that NaN is refused as well. */
 	if (request->present & REQUEST_HAS(loss) && isfinite(loss_max) && !(request->loss <= loss_max)) {
 		reason_set(&reason, STATUS_EREFUSED,
-		           "step %" PRIu64 " was refused: its loss %.6g is above loss_max %.6g; the average is unchanged",
+		           "step %" PRIu64 " was refused: its loss %.6g is above loss_max %.6g; the EMA is unchanged",
 		           push->step, request->loss, loss_max);
 		update_refuse_step(model, push->step, OUTCOME_LOSS, &reason);
 	} else if (step_is_refused(model, rank, push)) {
 		reason_set(&reason, STATUS_EREFUSED,
-		           "step %" PRIu64 " was refused: the loss of another rank is above loss_max %.6g; the average is "
+		           "step %" PRIu64 " was refused: the loss of another rank is above loss_max %.6g; the EMA is "
 		           "unchanged", push->step, loss_max);
 	} else {
 		return false;
@@ -244,7 +248,7 @@ static void stale_tell(struct call *call, struct model *model, uint32_t rank, ui
 	if (!newest || !trainer_tell_stale(&model->ranks[rank].trainer))
 		return;
 	service_event_about(call->service, &about,
-	                    "%s: step %" PRIu64 " of rank %" PRIu32 " is ignored, because the average is already at "
+	                    "%s: step %" PRIu64 " of rank %" PRIu32 " is ignored, because the EMA is already at "
 	                    "step %" PRIu64 ". For a new run, register with resume=never; to resume from an earlier checkpoint, with "
 	                    "start_step and rewind=back", model->name, step, rank, *newest);
 }
@@ -405,19 +409,19 @@ static int stage_lacks(struct call *call, struct model *model, uint32_t rank, in
 
 	if (update_awaited_voter(model, &voter, &step))
 		return reason_set(&call->reason, STATUS_EBUSY,
-		                  "all %" PRIu32 " stages of rank %" PRIu32 " of '%s' are in use: step %" PRIu64
-		                  " waits for %s to agree to it", model->ranks[rank].stages.count, rank,
-		                  model->name, step, voter.text);
+		                  "all %" PRIu32 " staging buffers of rank %" PRIu32 " of '%s' are in use: step "
+		                  "%" PRIu64 " is waiting for %s to confirm it",
+		                  model->ranks[rank].stages.count, rank, model->name, step, voter.text);
 	if (awaited < 0 || model->facts.coalesces)
 		return reason_set(&call->reason, STATUS_EBUSY,
-		                  "the daemon lags: all %" PRIu32 " stages of rank %" PRIu32
-		                  " of '%s' still wait to be "
-		                  "applied; push less often, or give the daemon more workers",
+		                  "the daemon lags: all %" PRIu32 " staging buffers of rank %" PRIu32 " of '%s' are "
+		                  "full; push less often, or give the daemon more workers",
 		                  model->ranks[rank].stages.count, rank, model->name);
 	model->ranks[awaited].trainer.is_late = true;
 	return reason_set(&call->reason, STATUS_EBUSY,
-	                  "rank %" PRId32 " of '%s' is late: it has not pushed step %" PRIu64 ", which rank %" PRIu32
-	                  " waits for; until it pushes again, steps without it are dropped", awaited, model->name, step, rank);
+	                  "rank %" PRId32 " of '%s' is late: it has not pushed step %" PRIu64 ", which rank "
+	                  "%" PRIu32 " waits for; until it pushes again, the other ranks' updates are dropped",
+	                  awaited, model->name, step, rank);
 }
 
 int reserve_handle(struct call *call)
@@ -482,18 +486,18 @@ int flush_handle(struct call *call)
 	pending = rank_pending(&model->segments.records[rank], model->stage_count);
 	if (pending > 0 && call->expired && update_awaited_voter(model, &voter, &step))
 		return reason_set(&call->reason, STATUS_ETIMEOUT,
-		                  "step %" PRIu64 " of '%s' still waits for %s to agree to it: the newest version holds "
-		                  "step %" PRIu64, step, model->name, voter.text, newest ? newest->step : 0);
+		                  "step %" PRIu64 " of '%s' is still waiting for %s to confirm it; the EMA is at step "
+		                  "%" PRIu64, step, model->name, voter.text, newest ? newest->step : 0);
 	if (pending > 0 && call->expired && awaited >= 0)
 		return reason_set(&call->reason, STATUS_ETIMEOUT,
-		                  "step %" PRIu64 " of '%s' still waits for rank %" PRId32 ", which has not pushed it: the newest "
-		                  "version holds step %" PRIu64, step, model->name, awaited, newest ? newest->step : 0);
+		                  "step %" PRIu64 " of '%s' is still waiting for rank %" PRId32 ", which has not "
+		                  "pushed it; the EMA is at step %" PRIu64,
+		                  step, model->name, awaited, newest ? newest->step : 0);
 	if (pending > 0 && call->expired)
 		return reason_set(&call->reason, STATUS_ETIMEOUT,
-		                  "%" PRIu32 " push%s of rank %" PRIu32 " of '%s' still wait%s: the newest version "
-		                  "holds step %" PRIu64,
-		                  pending, pending == 1 ? "" : "es", rank, model->name, pending == 1 ? "s" : "",
-		                  newest ? newest->step : 0);
+		                  "timed out with %" PRIu32 " push%s of rank %" PRIu32 " of '%s' still queued; the "
+		                  "EMA is at step %" PRIu64,
+		                  pending, pending == 1 ? "" : "es", rank, model->name, newest ? newest->step : 0);
 	if (pending > 0) {
 		call->waits = model;
 		return CALL_WAIT;

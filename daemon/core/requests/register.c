@@ -82,7 +82,7 @@ static int model_start(struct call *call, struct wish *wish, struct model *other
 		replace_describe(call->service, wish->name, &model->notice);
 	if (inherits) {
 		if (versions_newest(&other->versions) && !registration_goes_on(manifest, other->manifest))
-			strcpy(changes, "NO TENSOR IS RESUMED from the existing average: ");
+			strcpy(changes, "no tensor matches the stored run: ");
 		used = strlen(changes);
 		registration_difference(manifest, other->manifest, changes + used, sizeof changes - used);
 	}
@@ -125,7 +125,7 @@ static int tensors_fit(const struct model *model, const struct wish *wish, struc
 	registration_difference(wish->manifest, model->manifest, summary, sizeof summary);
 	return reason_set(reason, code,
 	                  "%.240s%s%.150s; resume=adapt resumes the tensors that both have, resume=never starts a new run",
-	                  difference.text, summary[0] ? "; in all " : "", summary);
+	                  difference.text, summary[0] ? "; tensors that differ: " : "", summary);
 }
 
 static int profiles_fit(const struct model *model, const struct wish *wish, struct reason *reason)
@@ -142,8 +142,10 @@ static int profiles_fit(const struct model *model, const struct wish *wish, stru
 	if (!code || (wish->profile_count == model->geometry->profile_count &&
 	              profiles_treat_alike(wish->profiles, model->geometry->profiles, wish->profile_count, model->manifest)))
 		return 0;
-	return reason_set(reason, code, "%.400s; resume=adapt initializes yours from the current average, resume=never starts a new "
-	                  "run", difference.text);
+	return reason_set(reason, code,
+	                  "%.400s; resume=adapt continues the stored EMA with the new profiles, resume=never starts a "
+	                  "new run",
+	                  difference.text);
 }
 
 /* Refuses a registration that would need resume=adapt, and tells the client what differs. */
@@ -170,8 +172,10 @@ static int prefix_check(struct call *call, const struct model *model, const stru
 	    registration_goes_on(wish->manifest, model->manifest) ||
 	    !registration_prefix(wish->manifest, model->manifest, &difference))
 		return 0;
-	return reason_set(&call->reason, STATUS_EMANIFEST, "%.300s: export it and 'emactl import' it with --strip, or rename "
-	                  "these; resume=never starts a new run", difference.text);
+	return reason_set(&call->reason, STATUS_EMANIFEST,
+	                  "%.300s: export the stored run and 'emactl import' it with --strip, or rename the model's "
+	                  "tensors; resume=never starts a new run",
+	                  difference.text);
 }
 
 /* Makes the model fit the wish: other profiles in its place, other tensors or another world in a successor. */
@@ -186,7 +190,7 @@ static int model_adapt(struct call *call, struct model *model, struct wish *wish
 		return 0;
 	if (drops)
 		code = rights_check_discard(call, model->name, &model->facts.owner,
-		                            "resume=adapt with these tensors and profiles drops averages that it has");
+		                            "resume=adapt would drop some of the stored tensors or profiles");
 	if (code)
 		return code;
 	fits = tensors_fit(model, wish, &difference);
@@ -214,7 +218,7 @@ static int average_replace(struct call *call, struct wish *wish, struct model *m
 	struct load_note *note = NULL;
 	struct reason why;
 	int code = rights_check_discard(call, model->name, &model->facts.owner,
-	                                "the average that was trained here is lost, and restarting it would replace another one");
+	                                "this trainer's EMA was lost, and restarting it would replace another run");
 
 	if (code || (code = replace_flush(call, model)) != 0)
 		return code;
@@ -223,15 +227,15 @@ static int average_replace(struct call *call, struct wish *wish, struct model *m
 		return code;
 	if (has_trainers) {
 		service_event(call->service, EVENT_WARNING, wish->name, 0,
-		              "%s: a trainer came back after an older one that had lost the name to it: the older one's average is "
-		              "replaced, and the newer one's restarts",
+		              "%s: two trainers have reconnected under this name: the newer one takes over, and its "
+		              "EMA restarts",
 		              wish->name);
 		return code;
 	}
 	service_event(call->service, EVENT_WARNING, wish->name, 0,
-	              "%s: the checkpoint of step %" PRIu64 " is of another average than the one that is trained: this one restarts, "
-	              "and that checkpoint stays%s",
-	              wish->name, step, is_decided ? " until this one's first checkpoint, and is then archived" : "");
+	              "%s: the checkpoint of step %" PRIu64 " belongs to another run, so the trainer's EMA restarts. "
+	              "That checkpoint is kept%s",
+	              wish->name, step, is_decided ? ", and will be archived at the new run's first checkpoint" : "");
 	if (!is_decided) {
 		(void)average_undecided(step, &why);
 		note = load_note_error(call->service, wish->name, LOAD_CONFLICT, why.text);
@@ -285,7 +289,7 @@ static int name_grant(struct call *call, struct wish *wish)
 	if (unloaded.run_id != 0 && average_named(call))
 		replaces = unloaded.run_id != call->request->average_id;
 	if (code && replaces)
-		code = rights_check_discard(call, wish->name, unloaded.owner, "a new average replaces the one on disk");
+		code = rights_check_discard(call, wish->name, unloaded.owner, "a new EMA replaces the one on disk");
 	if (code == STATUS_EBUSY)
 		service_event(call->service, EVENT_WARNING, wish->name, code, "not registered: %s", call->reason.text);
 	if (!code && wish->resume == RESUME_MUST)
@@ -301,10 +305,10 @@ static int name_grant(struct call *call, struct wish *wish)
 static int run_replace(struct call *call, struct wish *wish, struct model *model)
 {
 	const struct unloaded unloaded = loader_unloaded(call->service, wish->name);
-	int code = rights_check_discard(call, model->name, &model->facts.owner, "resume=never replaces the average");
+	int code = rights_check_discard(call, model->name, &model->facts.owner, "resume=never replaces the EMA");
 
 	if (!code && unloaded.exists)
-		code = rights_check_discard(call, model->name, unloaded.owner, "resume=never replaces another average on disk too");
+		code = rights_check_discard(call, model->name, unloaded.owner, "resume=never replaces another EMA on disk too");
 	if (!code)
 		code = replace_flush(call, model);
 	return code ? code : model_start(call, wish, model, false);

@@ -10,6 +10,7 @@
 #include "daemon/core/model/average_id.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/state/call_state.h"
+#include "proto/util/shell_word.h"
 
 bool average_named(const struct call *call)
 {
@@ -83,19 +84,22 @@ int average_check(struct call *call, const struct model *model, bool *ret_gives_
 		return 0;
 	if (is_replaced(model, call->request))
 		return reason_set(&call->reason, STATUS_EFENCED,
-		                  "a newer trainer has registered model '%s' since this one did: this one can push no more; if it "
-		                  "should continue, restart it and stop the other", model->name);
+		                  "a newer trainer has taken over model '%s', so this one can no longer push; to "
+		                  "continue with this one, stop the other and restart it",
+		                  model->name);
 	if (is_named_by(model, call->request))
 		return 0;
 	if (model_was_registered(model) && !is_newer_than_all(call->service, model, call->request->average_epoch))
 		return reason_set(&call->reason, STATUS_EFENCED,
-		                  "model '%s' is another average now, started while the daemon did not know this trainer: it can "
-		                  "push no more; resume=never takes the name back", model->name);
+		                  "another run has taken the name '%s' while this trainer was disconnected, so it can "
+		                  "no longer push; restart it under another name, or with resume=never",
+		                  model->name);
 	if (is_archived(call, model))
 		return reason_set(&call->reason, STATUS_EFENCED,
-		                  "this trainer's run was archived while it was disconnected, and '%s' is another run now: it can push no "
-		                  "more; 'emactl rollback %s --run %016" PRIx64 "' restores its run", model->name, model->name,
-		                  call->request->average_id);
+		                  "this trainer's run was archived while it was disconnected, and '%s' is another run "
+		                  "now: it can no longer push; 'emactl rollback %s --run %016" PRIx64 "' restores its "
+		                  "run",
+		                  model->name, shell_word(model->name).text, call->request->average_id);
 	*ret_gives_way = true;
 	return 0;
 }
@@ -131,6 +135,6 @@ void average_follow(struct call *call, struct model *model)
 	facts_fork(&model->facts, &call->service->host, request->average_step, 0);
 	facts_step(&model->facts, request->average_step);
 	service_event(call->service, EVENT_NOTICE, model->name, 0,
-	              "%s: its checkpoint is of step %" PRIu64 ", from before a rollback: the average resumes at step %"
+	              "%s: its checkpoint is of step %" PRIu64 ", from before a rollback: the EMA resumes at step %"
 	              PRIu64, model->name, step, model->facts.step);
 }

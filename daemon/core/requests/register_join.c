@@ -26,6 +26,7 @@
 #include "daemon/core/store/checkpoint.h"
 #include "daemon/core/store/scored.h"
 #include "daemon/core/store/snapshots.h"
+#include "proto/util/shell_word.h"
 
 bool register_is_repeated(const struct call *call, const struct model *model, const struct wish *wish)
 {
@@ -103,8 +104,8 @@ static void registration_take(struct call *call, struct model *model, struct wis
 	if (wish->rank == 0 && registration_standing(model, call->request, standing, sizeof standing))
 		about.severity = EVENT_WARNING;
 	service_event_about(service, &about,
-	                    "%s: rank %" PRIu32 " of %" PRIu32 " registered (registration %" PRIu64 "), %" PRIu32
-	                    " tensors, %" PRIu64 " bytes a push%s%s",
+	                    "%s: rank %" PRIu32 " of %" PRIu32 " registered (registration %" PRIu64 "), %" PRIu32 " "
+	                    "tensors, %" PRIu64 " bytes per push%s%s",
 	                    model->name, wish->rank, model->world, model->segments.records[wish->rank].epoch,
 	                    model->manifest->tensor_count, model->ranks[wish->rank].stages.pieces->stage_bytes,
 	                    standing[0] ? "; " : "", standing);
@@ -208,7 +209,7 @@ static int rewind_reach(struct call *call, struct model *model, const struct wis
 		return 0;
 	if (call->request->start_step == 0)
 		return reason_set(&call->reason, STATUS_ENOVERSION,
-		                  "rewind=back: no average is older than step 0; resume=never starts a new run");
+		                  "rewind=back cannot roll back to before step 0; resume=never starts a new run");
 	return rollback_reach(call, model, call->request->start_step - 1, ret_target);
 }
 
@@ -220,8 +221,10 @@ static void abandonment_tell(const struct service *service, struct model *model,
 
 	if (archived_id != 0)
 		notice_add(&model->notice, NOTICE_ARCHIVED,
-		           "steps %" PRIu64 " to %" PRIu64 " are abandoned, and archived as run %016" PRIx64 " ('emactl rollback "
-		           "%s --run %016" PRIx64 "' restores them)", step + 1, last_step, archived_id, model->name, archived_id);
+		           "steps %" PRIu64 " to %" PRIu64 " are abandoned, and archived as run %016" PRIx64
+		           " ('emactl rollback "
+		           "%s --run %016" PRIx64 "' restores them)",
+		           step + 1, last_step, archived_id, shell_word(model->name).text, archived_id);
 	else if (!checkpoint_possible(service))
 		notice_add(&model->notice, NOTICE_LOST,
 		           "steps %" PRIu64 " to %" PRIu64 " are abandoned, and not archived: the daemon has no state directory",
@@ -237,8 +240,7 @@ static void rewind_log(struct call *call, struct model *model, uint64_t last_ste
 {
 	call->service->counters.rewinds++;
 	service_event(call->service, EVENT_NOTICE, model->name, 0,
-		      "%s: the trainer restarts at step %" PRIu64 ", the average was at step %" PRIu64
-		      "; the average %s",
+		      "%s: training restarts at step %" PRIu64 "; the EMA, which was at step %" PRIu64 ", %s",
 		      model->name, call->request->start_step, last_step, outcome);
 }
 
@@ -299,7 +301,7 @@ static void model_restore(struct call *call, struct model *model, const struct w
 	if (is_news && abandons)
 		abandonment_tell(service, model, shared, last_step, archived_id);
 	if (is_news)
-		rewind_log(call, model, last_step, "gets the values that the trainer has kept");
+		rewind_log(call, model, last_step, "is restored from the trainer's checkpoint");
 }
 
 /* Has the average follow a trainer that begins again at an earlier step. No update may be under way. */
@@ -314,7 +316,7 @@ static void model_rewind(struct call *call, struct model *model, const struct wi
 		facts_fork(&model->facts, &call->service->host, start_step > 0 ? start_step - 1 : 0, 0);
 		if (start_step > 0)
 			snapshots_rewind(call->service, call->now, model, start_step - 1);
-		rewind_log(call, model, last_step, "stays");
+		rewind_log(call, model, last_step, "keeps its values");
 		return;
 	}
 	pending_drop(call, model);
@@ -322,7 +324,7 @@ static void model_rewind(struct call *call, struct model *model, const struct wi
 	if (target->archives)
 		abandonment_tell(call->service, model, target->step, last_step, archived_id);
 	rewind_log(call, model, last_step,
-		   target->on_disk ? "was rolled back to a version on disk" : "was rolled back to a kept version");
+		   target->on_disk ? "is rolled back to a version on disk" : "is rolled back to a version in memory");
 }
 
 /* Whether a trainer of this very start has registered the rank: its part must fit, whatever others had before. */
@@ -359,7 +361,7 @@ static int parts_forget(struct call *call, struct model *model, uint32_t rank)
 		if (!is_of_this_start(&model->ranks[r]))
 			update_forget_pieces(model, r, &call->service->host);
 	service_event(call->service, EVENT_NOTICE, model->name, 0,
-	              "%s: rank %" PRIu32 " registers a different shard: the average continues, and the remaining ranks must register "
+	              "%s: rank %" PRIu32 " registers a different shard: the EMA continues, and the remaining ranks must register "
 	              "again", model->name, rank);
 	return 0;
 }
@@ -407,7 +409,7 @@ int register_join(struct call *call, struct model *model, struct wish *wish)
 	code = parts_fit(call, model, wish);
 	if (!code && ((wish->rewind != REWIND_CONTINUE && rewinds(call, model, wish)) ||
 		      (restores(call, model, wish) && restore_abandons(call, model, wish))))
-		code = rights_check_discard(call, model->name, &model->facts.owner, "rewind=back takes the average back");
+		code = rights_check_discard(call, model->name, &model->facts.owner, "rewind=back rolls the EMA back");
 	if (code)
 		return code;
 	/* The plan may be in use by an update of what other ranks had pushed. */

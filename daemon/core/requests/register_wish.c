@@ -57,7 +57,7 @@ static int words_parse(const struct request *request, const struct defaults *def
 	if (!code && wish->has_lineage &&
 	    !lineage_parse(request->lineage.bytes, request->lineage.count, &wish->lineage))
 		code = reason_set(reason, STATUS_EARGUMENT,
-				  "lineage is not a text that 'history' gives as a run's lineage");
+				  "invalid lineage: pass the value that 'history' returns for the run");
 	wish->resume = (enum resume)resume;
 	wish->begins_anew = resume == RESUME_NEVER || resume == RESUME_ANEW;
 	wish->rewind = (enum rewind)rewind;
@@ -75,7 +75,8 @@ static int wish_guards(const struct request *request, const struct defaults *def
 		return defaults ? guards_parse(text_of(defaults->guards), &wish->guards, reason) : 0;
 	code = guards_parse(request->guards, &wish->guards, reason);
 	if (!code && wish->guards.twice)
-		reason_set(&wish->doubt, 0, "the guard %s has several values, and the last one alone counts", wish->guards.twice);
+		reason_set(&wish->doubt, 0, "the guard %s has several values, and only the last one is used",
+		           wish->guards.twice);
 	return code;
 }
 
@@ -86,8 +87,9 @@ static int wish_profiles(struct call *call, const struct defaults *defaults, str
 	wish->takes_profiles = !(call->request->present & REQUEST_HAS(profiles));
 	if (wish->takes_profiles && (!defaults || !defaults->profiles[0]))
 		return reason_set(&call->reason, STATUS_EPROFILE,
-		                  "the registration names no profiles, and no section [model PATTERN] of the daemon's "
-		                  "configuration has some for '%s': name one, for example \"ema=yolo\"", wish->name);
+		                  "no profiles were given for '%s', and no [model PATTERN] section of emad.conf has "
+		                  "defaults for it: pass one, for example \"ema=yolo\"",
+		                  wish->name);
 	if (wish->takes_profiles) {
 		int code = defaults_profiles(defaults->profiles, &list, &call->reason);
 
@@ -110,10 +112,10 @@ int wish_make(struct call *call, struct wish *wish)
 	if (!code)
 		code = text_copy(request->model, wish->name, sizeof wish->name);
 	if (!code && (request->world < 1 || request->world > WORLD_MAX))
-		code = reason_set(reason, STATUS_ELIMIT, "world is %" PRIu64 ", and must be 1 to %d", request->world,
-		                  WORLD_MAX);
+		code = reason_set(reason, STATUS_ELIMIT, "the world size is %" PRIu64 ", but must be 1 to %d",
+		                  request->world, WORLD_MAX);
 	if (!code && request->rank >= request->world)
-		code = reason_set(reason, STATUS_EARGUMENT, "rank %" PRIu64 " is not below world %" PRIu64,
+		code = reason_set(reason, STATUS_EARGUMENT, "rank %" PRIu64 " is out of range for world size %" PRIu64,
 		                  request->rank, request->world);
 	if (!code && request->client == 0)
 		code = reason_set(reason, STATUS_EARGUMENT, "client must not be 0");
@@ -122,7 +124,7 @@ int wish_make(struct call *call, struct wish *wish)
 	wish->stride = request->present & REQUEST_HAS(stride) ? request->stride : defaults ? defaults->stride : 1;
 	if (!code && wish->stride == 0)
 		code = reason_set(reason, STATUS_EARGUMENT,
-		                  "stride is 0: it is the number of steps from one call of the schedules to the next");
+		                  "stride is 0; it must be at least 1 (the number of steps per update)");
 	if (!code)
 		code = words_parse(request, defaults, wish, reason);
 	if (!code)

@@ -99,9 +99,10 @@ static void remote_lease_end(struct service *service, struct remote_lease *lease
 
 static int remote_lease_revoked(struct call *call, uint64_t number)
 {
-	return reason_set(&call->reason, STATUS_EREVOKED, "lease %016" PRIx64 " has expired: its memory was needed for an update, or "
-	                  "its reader was silent for %" PRIu64 " ms (keepalive); open a newer version", number,
-	                  call->service->settings.keepalive_ms);
+	return reason_set(&call->reason, STATUS_EREVOKED,
+	                  "this view (lease %016" PRIx64 ") has expired: an update needed its memory, or it was idle "
+	                  "for %" PRIu64 " ms (keepalive); open a newer version",
+	                  number, call->service->settings.keepalive_ms);
 }
 
 static void lease_reply(struct call *call, const struct remote_lease *lease, const struct excerpt *excerpt)
@@ -310,7 +311,8 @@ static int range_check(struct call *call, const struct fetch *fetch, uint64_t of
 	const struct remote_lease *lease = fetch->lease;
 
 	if (offset > lease->region_bytes || count > lease->region_bytes - offset)
-		return reason_set(&call->reason, STATUS_EARGUMENT, "%" PRIu64 " bytes from byte %" PRIu64 " on: the image has %" PRIu64,
+		return reason_set(&call->reason, STATUS_EARGUMENT,
+		                  "cannot read %" PRIu64 " bytes at offset %" PRIu64 ": the EMA has only %" PRIu64,
 		                  count, offset, lease->region_bytes);
 	if (fetch->wire == RUNS_AS_KEPT)
 		return 0;
@@ -367,7 +369,7 @@ static int fetch_submit(struct call *call, struct remote_lease *lease, const str
 	struct store_job *job;
 
 	if (lease->job_count >= JOB_COUNT_MAX)
-		return reason_set(&call->reason, STATUS_EBUSY, "the version is being read from disk: ask again");
+		return reason_set(&call->reason, STATUS_EBUSY, "the version is being read from disk: try again");
 	job = store_job_create(JOB_FETCH, "", NULL);
 	if (!job || !(job->fetch.ranges = calloc(fetch->range_count, sizeof *job->fetch.ranges))) {
 		store_job_destroy(job);

@@ -10,6 +10,7 @@
 #include "daemon/core/lifecycle/fallback.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/model/ranks/seal.h"
+#include "daemon/core/report/run_log.h"
 
 /* Notes that the holder of a rank was heard. */
 static void holder_note(const struct call *call, struct rank *rank)
@@ -197,7 +198,7 @@ void remote_gone(struct service *service, const struct instant *now, struct rank
 		service->away_due_ms = rank->trainer.away_due_ms;
 }
 
-static void finished_note(struct model *model, uint32_t rank, uint64_t final_step)
+static void finished_note(const struct service *service, struct model *model, uint32_t rank, uint64_t final_step)
 {
 	model->ranks[rank].trainer.has_finished = true;
 	for (uint32_t r = 0; r < model->world; r++)
@@ -209,6 +210,7 @@ static void finished_note(struct model *model, uint32_t rank, uint64_t final_ste
 	model->facts.final_step = final_step;
 	model->snapshots.is_last_due = true;
 	saved_state_change(model);
+	run_log_finished(service, model);
 }
 
 /*
@@ -239,7 +241,8 @@ int remote_release(struct call *call)
 	fallback_set(call->service, model, index, 0);
 	model->ranks[index].trainer.has_released = true;
 	if (call->request->finished && !is_preempted(call, &model->ranks[index].trainer))
-		finished_note(model, index, call->request->step);
+		finished_note(call->service, model, index, call->request->step);
+	run_log_departure(call->service, model, index);
 	service_mark_changed(call->service, model);
 	return 0;
 }
@@ -262,6 +265,7 @@ void remote_tick(struct service *service, const struct instant *now)
 				continue;
 			}
 			trainer_leave(&rank->trainer);
+			run_log_departure(service, model, r);
 			service_mark_changed(service, model);
 		}
 	}

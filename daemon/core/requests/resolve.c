@@ -48,7 +48,8 @@ static int version_take(struct call *call, const struct stored_directory *versio
 		snprintf(name, MODEL_NAME_BYTES_MAX + 1, "%s", version->model);
 	else if (!steps_name_write(version, name))
 		return reason_set(&call->reason, STATUS_EBUSY,
-				  "another run's version is in the place of '%s' until the next checkpoint",
+				  "'%s' cannot be read until the next checkpoint, because a previous run's files "
+				  "still have that name",
 				  version->model);
 	request->model = text_of(name);
 	return 0;
@@ -125,8 +126,7 @@ static int undo_await(struct call *call, const char *name)
 	if (!call->expired)
 		return CALL_WAIT;
 	return reason_set(&call->reason, STATUS_ETIMEOUT,
-			  "no version of '%s' came in time: a job has loaded a state, and has made no update yet",
-			  name);
+			  "timed out waiting for '%s': a job has loaded a state, but has made no update yet", name);
 }
 
 int resolve_request(struct call *call, struct request *request, char name[MODEL_NAME_BYTES_MAX + 1])

@@ -21,28 +21,36 @@ int rights_check(struct call *call)
 	const struct message_operation *operation = &message_operations[call->request->operation];
 	const struct peer *peer = &call->exchange->peer;
 	const char *class = access_name(operation->access);
-	char who[48] = "a peer whose user is not known";
+	char who[48] = "an unidentified user";
 
 	if (!is_refused(peer, operation->access))
 		return 0;
 	call->service->counters.requests_denied++;
 	if (peer->lost_name)
-		return reason_set(&call->reason, -EACCES, "a peer whose token is no longer in token-file= may not %s ('%s' is a request "
-		                  "of that class): give it the one that took its place (EMAD_TOKEN_FILE there)", class, operation->name);
+		return reason_set(&call->reason, -EACCES,
+		                  "this client's token is no longer in token-file=, so it lacks %s permission, which "
+		                  "'%s' needs: put a current token into EMAD_TOKEN_FILE",
+		                  class, operation->name);
 	if (peer->remote && !peer->name[0])
-		return reason_set(&call->reason, -EACCES, "a remote peer without a token may not %s ('%s' is a request of that class): "
-		                  "give it one (EMAD_TOKEN_FILE there, token-file= in [network] here)", class, operation->name);
+		return reason_set(&call->reason, -EACCES,
+		                  "a remote client without a token lacks %s permission, which '%s' needs: set "
+		                  "EMAD_TOKEN_FILE to a file with a token from the daemon's token-file=",
+		                  class, operation->name);
 	if (peer->remote)
-		return reason_set(&call->reason, -EACCES, "'%s' may not %s ('%s' is a request of that class): its line in token-file= "
-		                  "grants less", peer->name, class, operation->name);
+		return reason_set(&call->reason, -EACCES,
+		                  "token '%s' lacks %s permission, which '%s' needs: change its line in the daemon's "
+		                  "token-file=",
+		                  peer->name, class, operation->name);
 	if (peer->uid >= 0)
 		snprintf(who, sizeof who, "uid %" PRId64, peer->uid);
 	if (peer->refused & (ACCESS_ASKED | ACCESS_UNSURE))
-		return reason_set(&call->reason, -EACCES, "%s may not %s yet ('%s' is a request of that class): this host has not "
-		                  "answered which groups it is in ('id %" PRId64 "' asks the same); try again", who, class,
-		                  operation->name, peer->uid);
-	return reason_set(&call->reason, -EACCES, "%s may not %s ('%s' is a request of that class): add it to %s-users=, or a "
-	                  "group of it to %s-groups=, in [access] of the daemon's configuration",
+		return reason_set(&call->reason, -EACCES,
+		                  "cannot check yet whether %s has %s permission, which '%s' needs: the lookup of its "
+		                  "groups has not answered (test it with 'id %" PRId64 "'); try again",
+		                  who, class, operation->name, peer->uid);
+	return reason_set(&call->reason, -EACCES,
+	                  "%s lacks %s permission, which '%s' needs: add it to %s-users=, or one of its groups to "
+	                  "%s-groups=, in [access] of the daemon's configuration",
 	                  who, class, operation->name, class, class);
 }
 
@@ -63,8 +71,10 @@ int rights_check_discard(struct call *call, const char *name, const struct owner
 	if (!owner) {
 		call->is_public = true;
 		call->service->counters.requests_denied++;
-		return reason_set(&call->reason, -EACCES, "%s, and whose '%s' is cannot be read: ask an administrator (admin-users=), "
-		                  "or take another name", what, name);
+		return reason_set(&call->reason, -EACCES,
+		                  "%s, but the owner of '%s' is unknown: ask an administrator (admin-users=), or use "
+		                  "another name",
+		                  what, name);
 	}
 	/* A model whose owner is not known is everybody's. */
 	if (!owner_is_known(owner) || owner_equal(&peer, owner))
@@ -73,8 +83,10 @@ int rights_check_discard(struct call *call, const char *name, const struct owner
 	owner_text(&peer, who);
 	call->is_public = true;
 	call->service->counters.requests_denied++;
-	return reason_set(&call->reason, -EACCES, "%s, and '%s' is a model of %s, not of %s: ask its owner or an administrator "
-	                  "(admin-users=), or take another name%s", what, name, whose, who,
+	return reason_set(&call->reason, -EACCES,
+	                  "%s, but '%s' belongs to %s, not to %s: ask its owner or an administrator (admin-users=), "
+	                  "or use another name%s",
+	                  what, name, whose, who,
 	                  call->exchange->peer.remote ? "; to map a token to that user, add user= in token-file=" : "");
 }
 
@@ -85,7 +97,7 @@ int rights_check_model(struct call *call, const struct model *model)
 
 	if (operation->whose != WHOSE_OWN)
 		return 0;
-	snprintf(what, sizeof what, "'%s' discards an average", operation->name);
+	snprintf(what, sizeof what, "'%s' discards an EMA", operation->name);
 	return rights_check_discard(call, model->name, &model->facts.owner, what);
 }
 
@@ -113,9 +125,10 @@ int rights_check_rank(struct call *call, const struct model *model, uint32_t ran
 	owner_text(&model->ranks[rank].trainer.holder, owner);
 	call->is_public = true;
 	call->service->counters.requests_denied++;
-	return reason_set(&call->reason, -EACCES, "registration %" PRIu64 " of rank %" PRIu32 " of '%s' belongs to %s, who alone "
-	                  "may '%s': register the rank as your own", record->epoch, rank, model->name, owner,
-	                  operation->name);
+	return reason_set(&call->reason, -EACCES,
+	                  "registration %" PRIu64 " of rank %" PRIu32 " of '%s' belongs to %s, and other users may "
+	                  "not send '%s' for it: register the rank yourself",
+	                  record->epoch, rank, model->name, owner, operation->name);
 }
 
 bool rights_tells(const struct call *call, const struct model *model)

@@ -180,7 +180,7 @@ static int restore_reply(struct call *call, uint64_t id, uint64_t step)
 static int restore_choose(struct call *call, const char *name, const struct model *model, uint64_t *ret_id)
 {
 	const struct unloaded unloaded = loader_unloaded(call->service, name);
-	const char *what = "this replaces an average";
+	const char *what = "this replaces an EMA";
 	const struct stored_run *run;
 	struct run_list runs;
 	int code = catalog_runs(call->service, name, &runs);
@@ -208,7 +208,8 @@ static int current_unload(struct call *call, struct model *model)
 	if (!model_is_available(model) || model->successor)
 		return CALL_WAIT;
 	if (model_has_known_trainer(model))
-		return reason_set(&call->reason, STATUS_EBUSY, "model '%s' is in use by a trainer: end its training first", model->name);
+		return reason_set(&call->reason, STATUS_EBUSY, "model '%s' is in use by a trainer: stop that job first",
+		                  model->name);
 	code = replace_flush(call, model);
 	if (!code)
 		service_remove(call->service, model);
@@ -221,7 +222,7 @@ int runs_restore(struct call *call)
 	char name[MODEL_NAME_BYTES_MAX + 1];
 	struct store_job *job;
 	struct model *model;
-	uint64_t id = 0;
+	uint64_t id = 0, replaced_id;
 	int code = name_take(call, name);
 
 	if (!code)
@@ -240,12 +241,16 @@ int runs_restore(struct call *call)
 	code = restore_choose(call, name, model, &id);
 	if (code)
 		return code;
+	replaced_id = current_id(call->service, name);
 	job = replace_restore_job(name, id);
 	code = !job ? -ENOMEM : model ? current_unload(call, model) : 0;
 	if (code) {
 		store_job_destroy(job);
 		return code;
 	}
+	if (replaced_id != 0)
+		service_event(call->service, EVENT_NOTICE, name, 0, "%s: archiving run %016" PRIx64 " to restore run %016" PRIx64,
+		              name, replaced_id, id);
 	return store_submit_for(call, job);
 }
 
@@ -306,7 +311,8 @@ static void removed(struct service *service, const struct instant *now, struct m
 		(void)load_note_error(service, job->name, LOAD_CONFLICT, job->reason.text);
 		job->status = 0;
 	} else if (job->status != 0) {
-		service_event(service, EVENT_ERROR, job->name, job->status, "%s: its files stay on disk: %s", job->name, store_job_message(job));
+		service_event(service, EVENT_ERROR, job->name, job->status, "%s: its files could not be deleted: %s",
+		              job->name, store_job_message(job));
 	} else {
 		load_note_forget(service, job->name);
 		if (job->reason.text[0])
@@ -381,7 +387,8 @@ static int run_remove(struct call *call, const char *name)
 		/* The directory also has the current run's earlier steps, or is about to be renamed. */
 		code = model_awaits_seed(model) ? 0 : checkpoint_flush(call, model);
 		if (!code)
-			code = reason_set(&call->reason, STATUS_EBUSY, "'%s' is being resumed from that run: try again", name);
+			code = reason_set(&call->reason, STATUS_EBUSY,
+			                  "'%s' is being resumed from that archived run: try again later", name);
 	} else {
 		job = cleanup_job_create(catalog_inventory(call->service, name), &runs, run);
 		if (job)

@@ -15,6 +15,7 @@
 #include "daemon/core/store/catalog_scan.h"
 #include "daemon/core/store/checkpoint.h"
 #include "daemon/core/store/scored.h"
+#include "proto/util/shell_word.h"
 
 /* Checks that the version that was evaluated still counts: it is of this average, and was neither given up nor replaced since. */
 static int version_check(struct call *call, const struct model *model)
@@ -27,14 +28,16 @@ static int version_check(struct call *call, const struct model *model)
 
 	if ((is_foreign || branch == 0) && request->present & REQUEST_HAS(version) &&
 	    lineage_abandons(&model->facts.lineage, request->version, request->step))
-		return reason_set(&call->reason, STATUS_ENOVERSION, "'%s' was rolled back since, and step %" PRIu64 " that was read was "
-		                  "abandoned: score a newer version", model->name, request->step);
+		return reason_set(&call->reason, STATUS_ENOVERSION,
+		                  "'%s' was rolled back during the evaluation, so step %" PRIu64 " is abandoned: "
+		                  "score a newer version",
+		                  model->name, request->step);
 	if (is_foreign)
 		return reason_set(&call->reason, STATUS_ENOVERSION,
-				  "step %" PRIu64
-				  " was read from a run that is not the current run of '%s' any more, or a "
-				  "crash has lost it; to score an archived run, restore it with 'emactl rollback %s --run ID'",
-				  request->step, model->name, model->name);
+				  "cannot score step %" PRIu64 ": it is no longer part of the current run of '%s', "
+				  "which was replaced or has crashed. To score an archived run, restore it with "
+				  "'emactl rollback %s --run ID'",
+				  request->step, model->name, shell_word(model->name).text);
 	if (scored_is_there(call->service, model, request))
 		return branch != 0 ? 0 : scored_branch_check(call, model);
 	if (!newest || request->step > newest->step)
@@ -85,7 +88,8 @@ static int score_make(struct call *call, const struct model *model, char name[SC
 static int version_keep(struct call *call, struct model *model)
 {
 	if (!checkpoint_possible(call->service))
-		return reason_set(&call->reason, STATUS_EARGUMENT, "this daemon has no directory to keep versions in: start emad with "
+		return reason_set(&call->reason, STATUS_EARGUMENT,
+		                  "this daemon has no state directory to save scored versions in: start emad with "
 		                  "--state-dir DIR (or state-dir=DIR in emad.conf)");
 	return scored_write(call, model);
 }
@@ -105,8 +109,10 @@ static int repeated_keep(struct call *call, struct model *model, const struct sc
 	if (score ? scores_want(model->facts.scores, score) : !is_best)
 		return version_keep(call, model);
 	if (score && is_best)
-		return reason_set(&call->reason, STATUS_ENOVERSION, "step %" PRIu64 " of '%s' was repeated, and its earlier version stays: "
-		                  "that one has a best score, and this one is not better", step, model->name);
+		return reason_set(&call->reason, STATUS_ENOVERSION,
+		                  "step %" PRIu64 " of '%s' was repeated; its earlier version is kept, because that "
+		                  "has a best score which the new one does not beat",
+		                  step, model->name);
 	return 0;
 }
 
@@ -187,7 +193,9 @@ int score_handle(struct call *call)
 	if (has_score && !why.text[0])
 		unwritten_warn(call, model, is_best, &why);
 	if (!has_score && growth_lacks_slot(model))
-		reason_set(&why, 0, "training waits while a version is written for its score, because '%s' has no spare slot: %s",
+		reason_set(&why, 0,
+		           "training pauses while a scored version is written, because '%s' has no memory for an "
+		           "extra copy of the EMA: %s",
 		           model->name, model->versions.hollow ? "free some memory, or raise memory-max" : "raise slots=");
 	reply_set(&reply, step, call->request->step);
 	reply_set(&reply, best, is_best);

@@ -121,7 +121,7 @@ static int earlier_open(struct call *call, struct job_open wanted, struct job_op
 	if (job->status != 0 || job->open.manifest->step != step)
 		return reason_set(&call->reason, job->status == STATUS_ENOPROFILE ? job->status : STATUS_ENOVERSION,
 				  "the checkpoint of step %" PRIu64 " of '%s' cannot be read: %s", step, name,
-				  job->status ? store_job_message(job) : "its manifest is of another step");
+				  job->status ? store_job_message(job) : "its manifest belongs to another step");
 	*ret_open = (struct job_open *)(uintptr_t)&job->open;
 	return 0;
 }
@@ -193,7 +193,8 @@ int stored_open(struct call *call, bool wants_parts, struct job_open **ret_open)
 	if (code)
 		return code;
 	if (open->name.step > wanted.step_max) {
-		reason_set(&call->reason, 0, "no version of step %" PRIu64 " of '%.*s' is in memory; there is step %" PRIu64 ", on disk",
+		reason_set(&call->reason, 0,
+		           "step %" PRIu64 " of '%.*s' is not available; the run is on disk at step %" PRIu64,
 		           request->step, (int)request->model.count, request->model.bytes, open->name.step);
 		(void)steps_name_archived(call->service, open->manifest->model, request->step, &call->reason);
 		return STATUS_ENOVERSION;

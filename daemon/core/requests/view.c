@@ -36,8 +36,10 @@ int call_profile(struct call *call, const struct model *model, const struct geom
 	(void)text_copy(request->profile, shown, sizeof shown);
 	for (uint32_t p = 0; p < model->geometry->profile_count; p++)
 		if (strcmp(model->geometry->profiles[p].name, shown) == 0)
-			return reason_set(&call->reason, STATUS_ENOVERSION, "profile '%s' of model '%s' has no version yet: "
-			                  "its average starts with the next push; there are: %s", shown, model->name, known);
+			return reason_set(&call->reason, STATUS_ENOVERSION,
+			                  "profile '%s' of model '%s' has no version yet: its EMA starts with the "
+			                  "next push; available profiles: %s",
+			                  shown, model->name, known);
 	return reason_set(&call->reason, STATUS_ENOPROFILE, "model '%s' has no profile '%s'; it has: %s", model->name,
 	                  shown, known);
 }
@@ -68,8 +70,9 @@ static int step_missing(struct call *call, const struct model *model)
 		if (step-- == 0)
 			break;
 	}
-	reason_set(&call->reason, 0, "no version of step %" PRIu64 " of '%s' is in memory; there is step %s: a version stays while a reader "
-	           "holds it", call->request->step, model->name, steps);
+	reason_set(&call->reason, 0,
+	           "step %" PRIu64 " of '%s' is no longer in memory; available steps: %s",
+	           call->request->step, model->name, steps);
 	(void)steps_name_archived(call->service, model->name, call->request->step, &call->reason);
 	return STATUS_ENOVERSION;
 }

@@ -211,7 +211,7 @@ static void retry(struct service *service, const struct instant *now, struct wai
 			return;
 		}
 		reason_set(&call.reason, code,
-			   ends ? "the daemon is shutting down" : "the daemon had no answer within the time given");
+			   ends ? "the daemon is shutting down" : "the request timed out in the daemon");
 		waiting->protocol->fail(service, &waiting->exchange, code, &call.reason);
 	}
 	waiting_drop(service, waiting);

@@ -18,6 +18,7 @@
 #include "daemon/core/lifecycle/loader.h"
 #include "daemon/core/lifecycle/undo.h"
 #include "daemon/core/model/model.h"
+#include "daemon/core/report/run_log.h"
 #include "daemon/core/requests/call.h"
 #include "daemon/core/requests/dispatch.h"
 #include "daemon/core/requests/name_lock.h"
@@ -153,6 +154,7 @@ static void peer_leave(struct service *service, const struct instant *now, struc
 			continue;
 		}
 		trainer_leave(&model->ranks[r].trainer);
+		run_log_departure(service, model, r);
 		service_mark_changed(service, model);
 	}
 	waiting_forget(service, model);
@@ -303,7 +305,7 @@ static void verified(struct service *service, const struct instant *now, struct 
 		return;
 	}
 	service_event(service, EVENT_WARNING, model->name, 0,
-		      "%s: the state directory is on another mount, which lacks its checkpoint: it is written again",
+		      "%s: the state directory was remounted and lacks the checkpoint: writing it again",
 		      model->name);
 	on_disk_lose(model);
 	checkpoint_hasten(service, model);

@@ -57,7 +57,8 @@ static void inherit(struct service *service, struct model *successor)
 		return;
 	}
 	service_remove(service, predecessor);
-	service_event(service, EVENT_NOTICE, successor->name, 0, "%s: adapted to a new registration", successor->name);
+	service_event(service, EVENT_NOTICE, successor->name, 0,
+	              "%s: adapted the EMA to the trainer's new tensors or world size", successor->name);
 }
 
 /* Replaces a model's profiles between two updates, when the slots of the new ones have been made. */
@@ -69,7 +70,7 @@ static void profiles_complete(struct service *service, struct model *model)
 	failure.status = profile_change_complete(model, &service->host, &adopted, &failure.reason);
 	if (!failure.status)
 		return;
-	service_event(service, EVENT_ERROR, model->name, failure.status, "%s: its profiles stay as they are: %s",
+	service_event(service, EVENT_ERROR, model->name, failure.status, "%s: its profiles could not be changed: %s",
 	              model->name, failure.reason.text[0] ? failure.reason.text : status_text(failure.status));
 	waiting_fail(service, model->id, &failure);
 }

@@ -41,7 +41,8 @@ static bool has_failed(struct service *service, const struct model *model, const
 	if (order->status == 0)
 		return false;
 	service_event(service, EVENT_ERROR, model->name, order->status, "%s'%s': %s",
-		      order->status == STATUS_EMEMORY ? "no memory for " : "nothing can be kept of ", model->name,
+		      order->status == STATUS_EMEMORY ? "no memory for " : "cannot create the shared memory of ",
+		                                                           model->name,
 		      order->reason.text);
 	waiting_fail(service, model->id, order);
 	return true;

@@ -3,6 +3,7 @@
  */
 #include "daemon/core/lifecycle/growth_orders.h"
 #include "daemon/core/model/model.h"
+#include "daemon/core/report/run_log.h"
 #include "daemon/core/state/service_state.h"
 
 #include <inttypes.h>
@@ -27,8 +28,9 @@ static void revocation_tell(const struct service *service, const struct model *m
 		.pid = -1,
 	};
 
-	service_event_about(service, &about, "%s: %" PRIu64 " view%s revoked: an update waited for memory that readers had "
-	                    "held for longer than %" PRIu64 " ms (lease-min); more slots let them hold it longer",
+	service_event_about(service, &about,
+	                    "%s: %" PRIu64 " view%s revoked: an update waited for memory that readers had held for "
+	                    "longer than %" PRIu64 " ms (lease-min); raise slots= or lease-min= to avoid this",
 	                    model->name, count, count == 1 ? " was" : "s were", service->settings.lease_min_ms);
 }
 
@@ -107,10 +109,11 @@ static void kernels_note(const struct service *service, const struct instant *no
 	if (!kernel_choice_note(&update->kernels, &update->apply, now->monotonic_us - update->since_us))
 		return;
 	faster = kernel_choice_next(&update->kernels) == sets[1];
-	service_event(service, EVENT_NOTICE, model->name, 0,
-	              "%s: updates use %s stores from now on: the fastest took %.1f ms, with %s ones %.1f ms", model->name,
-	              sets[faster]->stores, (double)update->kernels.least_us[faster] / 1000, sets[!faster]->stores,
-	              (double)update->kernels.least_us[!faster] / 1000);
+	service_event(
+		service, EVENT_NOTICE, model->name, 0,
+		"%s: updates use %s stores from now on, which are faster on this CPU (%.1f ms; %s stores: %.1f ms)",
+		model->name, sets[faster]->stores, (double)update->kernels.least_us[faster] / 1000,
+		sets[!faster]->stores, (double)update->kernels.least_us[!faster] / 1000);
 }
 
 void service_update_begin(struct service *service, const struct instant *now, struct model *model)
@@ -124,8 +127,10 @@ void service_update_begin(struct service *service, const struct instant *now, st
 	if (service->counters.leases_revoked > revoked_before)
 		revocation_tell(service, model, service->counters.leases_revoked - revoked_before);
 	(void)growth_slot_order(service, model);
-	if (begun)
+	if (begun) {
+		run_log_update(service, model);
 		apply_start(service, model);
+	}
 	drops_tell(service, model);
 }
 

@@ -99,10 +99,11 @@ static void rank_tell(const struct service *service, const struct model *model, 
 		if (stage_state(stage) == STAGE_FREE)
 			continue;
 		service_event_about(service, &about,
-		                    "%s: step %" PRIu64 " of rank %" PRIu32 " was accepted and is in no average yet: %s",
+		                    "%s: step %" PRIu64 " of rank %" PRIu32 " was accepted, but not averaged before "
+		                    "shutdown: %s",
 		                    model->name, stage->step, r,
-		                    lives ? "unless its memory is kept, its trainer's next push stands for it"
-		                          : "its trainer has gone, and with its memory it is lost");
+		                    lives ? "the next daemon will apply it, or make up for it at the next update"
+		                          : "its trainer has exited, so it is lost unless the shared memory is kept");
 	}
 }
 

@@ -181,9 +181,9 @@ static void failed(struct service *service, const struct instant *now, struct mo
 	service->counters.checkpoints_failed++;
 	service_event(service, EVENT_ERROR, model->name, status,
 		      "%s: a checkpoint failed: %s; %s step %" PRIu64 "; %s %" PRIu64 " s", model->name, why,
-		      checkpoint->version ? "on disk is" : "none is on disk, the newest version is of",
+		      checkpoint->version ? "the last one on disk is" : "none is on disk, and the EMA is at",
 		      checkpoint->version ? checkpoint->step : versions_newest(&model->versions)->step,
-		      service->stopping ? "there is no time for another try in" : "the next try is in",
+		      service->stopping ? "shutting down before the retry in" : "retrying in",
 		      delay_ms / 1000);
 }
 

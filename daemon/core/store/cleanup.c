@@ -207,8 +207,8 @@ static void version_collect(struct service *service, const struct instant *now, 
 	version->is_dropped = false;
 	if (keeper == KEEPER_FOR_GOOD)
 		return;
-	service_event(service, EVENT_NOTICE, name, 0,
-		      "%s: deleting the version of step %" PRIu64 ": no run keeps it for a score", name, step);
+	service_event(service, EVENT_DEBUG, name, 0,
+		      "%s: deleting the version of step %" PRIu64 ": it has no best score", name, step);
 	submit(service, now, directory_job_create(version));
 }
 

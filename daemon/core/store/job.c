@@ -188,8 +188,10 @@ void store_log_thinned(const struct service *service, const struct store_job *jo
 		used += (size_t)snprintf(steps + used, sizeof steps - used, "%s%" PRIu64, i > 0 ? ", " : "", thinned->steps[i]);
 	if (thinned->count > STEP_COUNT_MAX)
 		snprintf(steps + used, sizeof steps - used, " and %" PRIu64 " more", thinned->count - STEP_COUNT_MAX);
-	service_event(service, EVENT_NOTICE, job->name, 0, "%s%s%s: deleted the %s%s of step%s %s (%s=)", job->name, profile ? "/" : "",
-	              profile ? profile : "", profile ? "snapshot= file" : "checkpoint", plural, plural, steps,
+	/* Nearly every new checkpoint displaces an old one, which would drown the rest of the log. */
+	service_event(service, thinned->verdict == RETENTION_CHECKPOINT_KEEP ? EVENT_DEBUG : EVENT_NOTICE, job->name, 0,
+	              "%s%s%s: deleted the %s%s of step%s %s (%s=)", job->name, profile ? "/" : "",
+	              profile ? profile : "", profile ? "snapshot" : "checkpoint", plural, plural, steps,
 	              retention_verdict_name(thinned->verdict));
 }
 
@@ -208,7 +210,7 @@ void store_complete(struct service *service, const struct instant *now, struct s
 		catalog_wake(service);
 	if (job->moved.count > 0)
 		service_event(service, EVENT_NOTICE, job->base, 0,
-			      "%s: moved %" PRIu64 " snapshot= files of another run or of abandoned steps to %s",
+			      "%s: moved %" PRIu64 " snapshots of another run or of abandoned steps to %s",
 			      job->base, job->moved.count, job->moved.directories);
 	catalog_update(service, now, &job->directories, job->kind == JOB_INSPECT, !job->is_incomplete);
 	if (job->holder.node[0])

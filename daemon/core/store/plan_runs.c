@@ -255,7 +255,8 @@ void plan_delete(struct store_plan *plan)
 		if (!plan_fail_unreadable(plan, now) &&
 		    (!now || now->state != seen->state || now->summary.run.id != seen->summary.run.id ||
 		     now->summary.version != seen->summary.version))
-			plan->error = reason_set(&plan->reason, STATUS_EBUSY, "'%s' has changed meanwhile: try again",
+			plan->error = reason_set(&plan->reason, STATUS_EBUSY,
+			                         "'%s' has changed during the request: try again",
 						 seen->name);
 	}
 	if (plan_is_complete(plan) && !plan->error)

@@ -12,7 +12,7 @@
 #include "daemon/core/state/service_state.h"
 #include "daemon/core/store/job.h"
 
-#define OTHER_LAYOUT_HINT "start the emad that wrote it, or use its files with 'emactl import'"
+#define OTHER_LAYOUT_HINT "use the emad version that wrote it, or load its files with 'emactl import'"
 
 static const struct generation_name NEWEST = {UINT64_MAX, UINT64_MAX};
 
@@ -102,7 +102,7 @@ static int manifest_decode_checked(struct reading *reading, const struct job_fin
 	generation_directory_write(directory.model, in_place);
 	if (code || generation_is_in_place(&reading->manifest, in_place, &reading->checkpoint))
 		return code;
-	return reason_set(reason, STATUS_ECORRUPT, "its manifest.json is that of another checkpoint");
+	return reason_set(reason, STATUS_ECORRUPT, "its manifest.json belongs to another checkpoint");
 }
 
 static void found(struct service *service, const struct instant *now, struct model *model, struct store_job *job)
@@ -146,9 +146,8 @@ int reading_check_sizes(const struct reading *reading, const struct geometry *ge
 
 		if (geometry->images[p]->image_bytes != profile->file_bytes)
 			return reason_set(reason, STATUS_EVERSION,
-					  "this emad lays out profile '%s' in %" PRIu64
-					  " bytes, and the checkpoint of step %" PRIu64 " has %" PRIu64
-					  ": " OTHER_LAYOUT_HINT,
+					  "this emad expects profile '%s' to have %" PRIu64 " bytes, but the "
+					  "checkpoint of step %" PRIu64 " has %" PRIu64 ": " OTHER_LAYOUT_HINT,
 					  profile->profile.name, geometry->images[p]->image_bytes,
 					  reading->manifest.step, profile->file_bytes);
 	}
@@ -161,7 +160,7 @@ static void filled(struct service *service, const struct instant *now, struct mo
 
 	if (job->status == 0 && !model_slot_fits(reading->geometry, reading->slot))
 		job->status = reason_set(&job->reason, STATUS_EVERSION,
-					 "this emad lays its tensors out otherwise: " OTHER_LAYOUT_HINT);
+					 "its tensor layout is not supported: " OTHER_LAYOUT_HINT);
 	step_end(service, now, model, job, job->status ? READING_REFUSED : READING_FILLED);
 }
 

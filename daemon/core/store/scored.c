@@ -187,7 +187,8 @@ static void written(struct service *service, const struct instant *now, struct m
 		saved_state_change(model);
 	} else {
 		service->counters.checkpoints_failed++;
-		service_event(service, EVENT_ERROR, model->name, job->status, "%s: step %" PRIu64 " is not kept for its score: %s",
+		service_event(service, EVENT_ERROR, model->name, job->status,
+		              "%s: the scored version of step %" PRIu64 " could not be saved: %s",
 		              model->name, step, store_job_message(job));
 	}
 	save_ended(service, now, model);
@@ -225,7 +226,9 @@ int scored_write(struct call *call, struct model *model)
 		return !job->status ? 0 : reason_set(&call->reason, job->status, "step %" PRIu64 " cannot be written to disk: %s", step,
 		                                     store_job_message(job));
 	if (!version_name_write(model->name, step, name))
-		return reason_set(&call->reason, STATUS_ELIMIT, "the version would be called '%s@%" PRIu64 "', which is too long",
+		return reason_set(&call->reason, STATUS_ELIMIT,
+		                  "cannot save the scored version: its name '%s@%" PRIu64 "' would be too long; use a "
+		                  "shorter model name",
 		                  model->name, step);
 	stored = kept_find(call->service, model, step);
 	/* The version on disk is the right one, unless a trainer that began again at an earlier step has averaged this step anew. */
@@ -235,11 +238,14 @@ int scored_write(struct call *call, struct model *model)
 	if (stored)
 		return is_kept ? 0 : scores_note_kept(facts_scores(&model->facts), step, stored->run.id);
 	if (steps_is_trained(call->service, name))
-		return reason_set(&call->reason, STATUS_EEXISTS, "the version would be called '%s', and there is another model of that name",
+		return reason_set(&call->reason, STATUS_EEXISTS,
+		                  "cannot save the scored version as '%s': another model has that name",
 		                  name);
 	if (!is_in_memory)
-		return reason_set(&call->reason, STATUS_ENOVERSION, "step %" PRIu64 " of '%s' has gone from memory, and cannot be kept: "
-		                  "watch(..., score=True) and 'emactl watch --score' write a version to disk before it is evaluated",
+		return reason_set(&call->reason, STATUS_ENOVERSION,
+		                  "step %" PRIu64 " of '%s' is no longer in memory, so its weights cannot be saved "
+		                  "with the score: use watch(..., score=True) or 'emactl watch --score', which save "
+		                  "each version before it is evaluated",
 		                  step, model->name);
 	if (call->request->present & REQUEST_HAS(score))
 		update_end_seeding(model, call->exchange->peer.pid);
@@ -248,8 +254,8 @@ int scored_write(struct call *call, struct model *model)
 		if (!(call->request->present & REQUEST_HAS(score)) && !call->expired)
 			return CALL_WAIT;
 		return reason_set(&call->reason, STATUS_ENOVERSION,
-				  "step %" PRIu64
-				  " of '%s' cannot be kept: its trainer has not restored all profiles yet",
+				  "step %" PRIu64 " of '%s' cannot be saved: its trainer has not restored all "
+				  "profiles yet",
 				  step, model->name);
 	}
 	return write_begin(call, model, (uint32_t)slot);

@@ -54,15 +54,15 @@ int snapshots_check(const struct service *service, const struct model *model, co
 			continue;
 		if (!has_directory(service))
 			return reason_set(reason, STATUS_EPROFILE,
-			                  "profile '%s' says snapshot=%" PRIu64 ", but this daemon has no directory to "
-			                  "keep averages in: start emad with --state-dir DIR (or state-dir=DIR in "
+			                  "profile '%s' has snapshot=%" PRIu64 ", but this daemon has no state "
+			                  "directory: start emad with --state-dir DIR (or state-dir=DIR in "
 			                  "emad.conf), or leave out snapshot=",
 			                  profiles[p].name, profiles[p].schedule.snapshot);
 		if (model->slot_count < SLOT_COUNT_MIN)
 			return reason_set(reason, STATUS_EPROFILE,
-			                  "profile '%s' says snapshot=%" PRIu64 ", for which a model needs %d slots, and "
-			                  "'%s' has %" PRIu32 ": updates take two while another one is being written to "
-			                  "disk; raise slots= in emad.conf, or leave out snapshot=",
+			                  "profile '%s' has snapshot=%" PRIu64 ", which needs %d slots (copies of the "
+			                  "EMA in memory), but '%s' has %" PRIu32 ": raise slots= in emad.conf, or "
+			                  "leave out snapshot=",
 			                  profiles[p].name, profiles[p].schedule.snapshot, SLOT_COUNT_MIN, model->name,
 			                  model->slot_count);
 	}
@@ -231,7 +231,7 @@ static void begin(struct service *service, const struct instant *now, struct mod
 		return;
 	service->counters.snapshots_failed += bits_count(profiles);
 	event(service, EVENT_ERROR, model, newest->step, status_name(code),
-	      "%s: step %" PRIu64 " is not kept on disk: %s", model->name, newest->step, status_text(code));
+	      "%s: the snapshot of step %" PRIu64 " was not written: %s", model->name, newest->step, status_text(code));
 }
 
 /* ---- going back -------------------------------------------------------------------------------------------------- */
@@ -245,8 +245,9 @@ static void rewound(struct service *service, const struct instant *now, struct m
 
 		if (item->status != 0)
 			event(service, EVENT_ERROR, model, job->snapshots.step, status_name(item->status),
-			      "%s/%s: averages of steps behind %" PRIu64 " are still among those that are kept: %s", model->name,
-			      item->file.profile, job->snapshots.step, item->reason.text);
+			      "%s/%s: the snapshots after step %" PRIu64 " could not be archived after the rollback: "
+			      "%s",
+			      model->name, item->file.profile, job->snapshots.step, item->reason.text);
 		else if (kept && kept->has_step && item->newest_step != NO_STEP)
 			kept->step = item->newest_step;
 	}
@@ -330,9 +331,10 @@ void snapshots_adopted(struct service *service, const struct instant *now, struc
 		const struct snapshot_profile *kept = on_disk_snapshots(model, profile->name);
 
 		if (profile->schedule.snapshot > 0 && !has_directory(service))
-			event(service, EVENT_WARNING, model, UINT64_MAX, NULL, "%s/%s: snapshot=%" PRIu64 " is without effect, because "
-			      "this daemon has no directory to keep averages in, as the one before had: start emad with "
-			      "--state-dir DIR", model->name, profile->name, profile->schedule.snapshot);
+			event(service, EVENT_WARNING, model, UINT64_MAX, NULL,
+			      "%s/%s: snapshot=%" PRIu64 " has no effect, because the daemon was restarted without a "
+			      "state directory: start emad with --state-dir DIR",
+			      model->name, profile->name, profile->schedule.snapshot);
 		/* The version at which the branch has forked may be a seed. */
 		if (newest && kept && kept->has_step && newest->step > kept->step && model->facts.unseeded == 0 &&
 		    newest->step != lineage_fork_step(&model->facts.lineage) &&
@@ -398,7 +400,8 @@ static void item_take(struct service *service, struct model *model, uint64_t ste
 	} else {
 		service->counters.snapshots_failed++;
 		event(service, EVENT_ERROR, model, step, status_name(item->status),
-		      "%s/%s: step %" PRIu64 " is not kept on disk: %s", model->name, item->file.profile, step, why);
+		      "%s/%s: the snapshot of step %" PRIu64 " was not written: %s",
+		      model->name, item->file.profile, step, why);
 	}
 	if (!kept || item->status == STATUS_ESHUTDOWN)
 		return;
@@ -428,8 +431,9 @@ static void written(struct service *service, const struct instant *now, struct m
 	snapshots->writing = false;
 	if (snapshots->skipped_count > 0 && service->counters.snapshots_written > written_count) {
 		event(service, EVENT_WARNING, model, job->snapshots.step, NULL,
-		      "%s: %" PRIu64 " averages were not kept on disk, because writing one takes longer than snapshot= "
-		      "steps: make snapshot= larger", model->name, snapshots->skipped_count);
+		      "%s: %" PRIu64 " snapshots were skipped, because the disk cannot keep up: raise the interval in "
+		      "snapshot= or posthoc=",
+		      model->name, snapshots->skipped_count);
 		snapshots->skipped_count = 0;
 	}
 	saved_state_note(model);

@@ -83,8 +83,9 @@ fail:
 	if (fd >= 0)
 		close(fd);
 	return reason_set(reason, code, "cannot listen at %s (http-listen): %s%s", name, strerror(-code),
-	                  code == -EADDRINUSE ? ": another program does; 'ss -ltnp' shows which. Choose another port, "
-	                                         "or port 0 for any that is free, or leave http-listen empty" : "");
+	                  code == -EADDRINUSE ? ": another program uses that port; 'ss -ltnp' shows which. Choose "
+	                                        "another port, or port 0 for any that is free, or leave http-listen "
+	                                        "empty" : "");
 }
 
 bool http_socket_is_loopback(int fd)

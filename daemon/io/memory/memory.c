@@ -78,8 +78,9 @@ static int first_step_check(struct segment_order *order, uint64_t need)
 		return 0;
 	order->lacking_bytes = need + SPARE_BYTES - have;
 	return reason_set(&order->reason, STATUS_EMEMORY,
-	                  "with the gradients and what the optimizer keeps it needs %" PRIu64 " MB, and %" PRIu64 " MB are left in this "
-	                  "container (%d MB stay spare): give it more memory, or train a smaller model there",
+	                  "together with the gradients and optimizer state it needs %" PRIu64 " MB, but only "
+	                  "%" PRIu64 " MB are left in this container (%d MB are reserved): give it more memory, or "
+	                  "train a smaller model",
 	                  need / 1000000, have / 1000000, SPARE_BYTES / 1000000);
 }
 
@@ -94,7 +95,8 @@ static int room_check(const struct memory_maker *maker, struct segment_order *or
 	if (have < need || have - need < SPARE_BYTES) {
 		order->lacking_bytes = need + SPARE_BYTES - have;
 		return reason_set(&order->reason, STATUS_EMEMORY,
-		                  "%" PRIu64 " MB are needed and %" PRIu64 " MB are available %s (%d MB stay spare): free some memory",
+		                  "%" PRIu64 " MB are needed, but only %" PRIu64 " MB are available %s (%d MB are "
+		                  "reserved): free some memory",
 		                  need / 1000000, have / 1000000,
 		                  memory_group_available_bytes() <= have ? "in this container" : "on this host", SPARE_BYTES / 1000000);
 	}
@@ -106,7 +108,7 @@ static int order_fail(const struct memory_maker *maker, struct segment_order *or
                       const char *hint)
 {
 	return reason_set(&order->reason, code == -ENOSPC || code == -ENOMEM ? STATUS_EMEMORY : code,
-	                  "a segment of %" PRIu64 " bytes could not be made%s%.200s: %s%s", bytes,
+	                  "cannot allocate %" PRIu64 " bytes of shared memory%s%.200s: %s%s", bytes,
 	                  maker->directory.fd >= 0 ? " in " : "", maker->directory.fd >= 0 ? maker->directory.path : "",
 	                  strerror(-code), hint);
 }
@@ -300,8 +302,8 @@ static void disk_warn(const struct memory_maker *maker)
 	char text[512];
 
 	snprintf(text, sizeof text,
-	         "the segments directory '%.200s' is not on a tmpfs: the kernel writes all that is averaged back to its disk, "
-	         "again and again, and updates wait for it; mount a tmpfs there, or use /dev/shm/emad",
+	         "the segments directory '%.200s' is not on a tmpfs, so disk writes will slow down updates: mount a "
+	         "tmpfs there, or use /dev/shm/emad",
 	         maker->directory.path);
 	maker->options.say(maker->options.context, EVENT_WARNING, text);
 }

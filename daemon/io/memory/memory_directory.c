@@ -18,6 +18,7 @@
 
 #include "daemon/io/common/lock_holder.h"
 #include "daemon/io/memory/memory_segment.h"
+#include "proto/util/shell_word.h"
 
 #define PID_NAME "emad.pid" /* has the pid of the lock's holder, for the error of a daemon that does not get the lock */
 
@@ -27,18 +28,18 @@ static int owner_check(const struct memory_directory *directory, struct reason *
 	struct stat facts;
 
 	if (fstat(directory->fd, &facts) != 0)
-		return reason_set(reason, -errno, "the segments directory '%s' cannot be looked at: %s", directory->path,
+		return reason_set(reason, -errno, "the segments directory '%s' cannot be accessed: %s", directory->path,
 		                  strerror(errno));
 	if (facts.st_uid != geteuid())
 		return reason_set(reason, -EPERM,
-		                  "the segments directory '%s' belongs to uid %u, and the daemon is uid %u: name one of its "
-		                  "own with --segments-dir, such as /dev/shm/emad",
+		                  "the segments directory '%s' belongs to uid %u, and the daemon is uid %u: choose a "
+		                  "directory of the daemon's user with --segments-dir, such as /dev/shm/emad",
 		                  directory->path, facts.st_uid, geteuid());
 	if (facts.st_mode & 022)
 		return reason_set(reason, -EPERM,
 		                  "the segments directory '%s' has the permissions %04o, but only its owner may have write access: run "
 		                  "'chmod 0700 %.200s'",
-		                  directory->path, facts.st_mode & 07777, directory->path);
+		                  directory->path, facts.st_mode & 07777, shell_word(directory->path).text);
 	return 0;
 }
 
@@ -48,14 +49,14 @@ static int system_check(struct memory_directory *directory, struct reason *reaso
 	struct statfs system;
 
 	if (fstatfs(directory->fd, &system) != 0)
-		return reason_set(reason, -errno, "the segments directory '%s' cannot be looked at: %s", directory->path,
+		return reason_set(reason, -errno, "the segments directory '%s' cannot be accessed: %s", directory->path,
 		                  strerror(errno));
 	directory->is_memory = system.f_type == TMPFS_MAGIC;
 	/* A hugetlbfs cannot free or make a part of a huge page. */
 	if (system.f_type == HUGETLBFS_MAGIC)
 		return reason_set(reason, -EOPNOTSUPP,
-		                  "the segments directory '%s' is on a hugetlbfs, which holds whole huge pages only: use a tmpfs, "
-		                  "mounted with huge=always or huge=within_size where huge pages are wanted",
+		                  "the segments directory '%s' is on a hugetlbfs, which is not supported: use a tmpfs "
+		                  "(mount it with huge=always for huge pages)",
 		                  directory->path);
 	return 0;
 }
@@ -105,7 +106,7 @@ int memory_directory_open(const char *path, struct memory_directory *ret_directo
 	directory.fd = open(path, O_RDONLY | O_DIRECTORY | O_NOFOLLOW | O_CLOEXEC);
 	if (directory.fd < 0)
 		return reason_set(reason, -errno, "the segments directory '%s' cannot be opened: %s%s", path, strerror(errno),
-		                  errno == ENOTDIR || errno == ELOOP ? "; a link or a file is in its place" : "");
+		                  errno == ENOTDIR || errno == ELOOP ? "; it is a link or a file, not a directory" : "");
 	code = owner_check(&directory, reason);
 	if (!code)
 		code = system_check(&directory, reason);
@@ -158,7 +159,7 @@ static int entry_open(const struct memory_directory *directory, const struct mem
 	if (!memory_segment_identity(name, &segment))
 		reason_set(&detail, 0, "it is not the name of a segment");
 	else if (fstatat(directory->fd, name, &facts, AT_SYMLINK_NOFOLLOW) != 0)
-		reason_set(&detail, 0, "it cannot be looked at: %s", strerror(errno));
+		reason_set(&detail, 0, "it cannot be accessed: %s", strerror(errno));
 	else if (!S_ISREG(facts.st_mode))
 		reason_set(&detail, 0, "it is not a regular file (mode %07o)", facts.st_mode);
 	else if (facts.st_uid != geteuid())

@@ -74,7 +74,7 @@ static int finding_add(struct finding *finding, const char *name, int fd, bool i
 		return 0;
 	}
 	if (is_known(&finding->found, segment)) {
-		say(maker, "%s was found twice: the second one is left alone", name);
+		say(maker, "%s was found twice: the second one is ignored", name);
 		close(fd);
 		return 0;
 	}
@@ -109,7 +109,7 @@ static void on_strange(void *context, const char *name, const struct reason *rea
 {
 	const struct memory_maker *maker = ((struct finding *)context)->maker;
 
-	say(maker, "'%.200s/%.200s' is left alone: %.200s", maker->directory.path, name, reason->text);
+	say(maker, "'%.200s/%.200s' is ignored: %.200s", maker->directory.path, name, reason->text);
 }
 
 int memory_find(struct memory_maker *maker, const struct memory_kept *kept, uint32_t kept_count,

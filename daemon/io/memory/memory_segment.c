@@ -218,7 +218,8 @@ static int facts_check(int fd, bool is_sealed, const struct stat *facts, struct 
 		                  (intmax_t)facts->st_size, LAYOUT_PAGE_BYTES);
 	/* A segment may have holes, but one without any memory was never made. */
 	if (hole_measure(fd, facts) == (uint64_t)facts->st_size)
-		return reason_set(reason, STATUS_ECORRUPT, "only 0 of its %jd bytes are there", (intmax_t)facts->st_size);
+		return reason_set(reason, STATUS_ECORRUPT,
+		                  "none of its %jd bytes are allocated", (intmax_t)facts->st_size);
 	if ((fcntl(fd, F_GETFL) & O_ACCMODE) != O_RDWR)
 		return reason_set(reason, STATUS_ECORRUPT, "it is not open for reading and writing");
 	if (is_sealed && (seals < 0 || (seals & SEALS) != SEALS))
@@ -238,9 +239,10 @@ int memory_segment_files_short(uint64_t segment_count, struct reason *reason)
 	struct rlimit limit = { 0 };
 
 	(void)getrlimit(RLIMIT_NOFILE, &limit);
-	return reason_set(reason, -EMFILE, "%.200s; all %" PRIu64 " segments need %" PRIu64 " open files, and %" PRIu64
-	                  " may be open: raise LimitNOFILE= of the unit (docker run --ulimit nofile=%" PRIu64
-	                  "; in a shell ulimit -Hn); until then they stay as they are, and so do the models in them",
+	return reason_set(reason, -EMFILE,
+	                  "%.200s; all %" PRIu64 " segments need %" PRIu64 " open files, and %" PRIu64 " may be open: "
+	                  "raise LimitNOFILE= of the unit (docker run --ulimit nofile=%" PRIu64 "; in a shell ulimit "
+	                  "-Hn); the models in them are preserved meanwhile",
 	                  reason->text, segment_count, needed, (uint64_t)limit.rlim_cur, needed);
 }
 
@@ -251,7 +253,7 @@ int memory_segment_take(int fd, uint64_t segment, bool is_sealed, struct memory 
 	int code;
 
 	if (fstat(fd, &facts) != 0)
-		code = reason_set(reason, STATUS_ECORRUPT, "it cannot be looked at: %s", strerror(errno));
+		code = reason_set(reason, STATUS_ECORRUPT, "it cannot be accessed: %s", strerror(errno));
 	else
 		code = facts_check(fd, is_sealed, &facts, reason);
 	if (!code) {

@@ -104,7 +104,7 @@ int transport_listen(struct transport *transport, const char *url, const struct 
 	int code;
 
 	if (transport->listener_count == TRANSPORT_LISTENER_COUNT_MAX)
-		return reason_set(reason, STATUS_ELIMIT, "'%s' is one listener more than the limit of %d", url,
+		return reason_set(reason, STATUS_ELIMIT, "cannot listen at '%s': at most %d addresses are allowed", url,
 		                  TRANSPORT_LISTENER_COUNT_MAX);
 	code = listener_init(&transport->listeners[transport->listener_count], transport, url, tls, reason);
 	if (!code)

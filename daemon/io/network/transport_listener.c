@@ -73,7 +73,7 @@ static int tls_make(const struct transport_tls *tls, nng_tls_config **ret_config
 		return reason_set(reason, pending_error(code), "TLS cannot be used: %s", nng_strerror(code));
 	code = nng_tls_config_own_cert(config, tls->certificate, tls->key, NULL);
 	if (code)
-		what = "tls-certificate= and tls-key= cannot be used together";
+		what = "tls-certificate= and tls-key= are invalid or do not match";
 	if (!code && tls->authority) {
 		what = "tls-ca= cannot be used";
 		code = nng_tls_config_ca_chain(config, tls->authority, NULL);
@@ -184,8 +184,9 @@ int listener_init(struct listener *listener, struct transport *transport, const 
 	if (code) {
 		listener_finish(listener);
 		return reason_set(reason, pending_error(code), "cannot listen at %s: %s%s", url, nng_strerror(code),
-		                  code == NNG_EADDRINUSE    ? " (another program does, or another emad)"
-		                  : code == NNG_EADDRINVAL ? " (this host has no such address, or the name has none)"
+		                  code == NNG_EADDRINUSE    ? " (another program or another emad uses that address)"
+		                  : code == NNG_EADDRINVAL ? " (this host has no such address, or the name cannot be "
+		                                             "resolved)"
 		                                           : "");
 	}
 	accept_next(listener);

@@ -76,8 +76,9 @@ static int certificate_check(const struct connection *connection, struct reason 
 	if (!connection->asked || connection->is_served ||
 	    (nng_stream_get_bool(connection->stream, NNG_OPT_TLS_VERIFIED, &is_verified) == 0 && is_verified))
 		return 0;
-	return reason_set(reason, -EACCES, "the daemon asks for a certificate (tls-ca= in [network] of its configuration), and this "
-	                  "client's is missing, expired, or of another authority: see EMAD_TLS_CERTIFICATE and EMAD_TLS_KEY");
+	return reason_set(reason, -EACCES,
+	                  "the daemon requires a client certificate, but this client's is missing, expired, or not "
+	                  "signed by the daemon's tls-ca=: check EMAD_TLS_CERTIFICATE and EMAD_TLS_KEY");
 }
 
 static void say_refused(const struct connection *connection)
@@ -86,8 +87,9 @@ static void say_refused(const struct connection *connection)
 	char text[200];
 
 	options->counters->violations++;
-	snprintf(text, sizeof text, "a TLS connection from %s was refused: its certificate is missing, expired, or of another "
-	         "authority than tls-ca=", connection->origin);
+	snprintf(text, sizeof text,
+	         "a TLS connection from %s was refused: its certificate is missing, expired, or not signed by tls-ca=",
+	         connection->origin);
 	options->say(options->context, text);
 }
 

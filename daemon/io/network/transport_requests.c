@@ -101,12 +101,13 @@ static const char *secret_fault(const struct connection *connection, int code)
 	if (code == NNG_ETIMEDOUT)
 		return "handshake-timeout";
 	if (code == NNG_EPEERAUTH)
-		return "its certificate is missing, expired, of another authority than tls-ca=, or not that of its key";
+		return "its certificate is missing, expired, not signed by tls-ca=, or does not match its key";
 	if (code == NNG_ECRYPTO && connection->asked)
-		return "its certificate is not that of its key; or it gave up because of our certificate, or does not speak TLS 1.2";
+		return "its certificate does not match its key, it rejected the daemon's certificate, or it does not "
+		       "support TLS 1.2";
 	if (code == NNG_ECRYPTO)
-		return "it gave up because of our certificate, or does not speak TLS 1.2";
-	return "it hung up in the middle, perhaps because of our certificate";
+		return "it rejected the daemon's certificate, or does not support TLS 1.2";
+	return "it disconnected during the handshake, perhaps because it rejected the daemon's certificate";
 }
 
 /* Says why a TLS connection came to nothing, whether it failed in receiving or in sending. */
@@ -118,7 +119,7 @@ static void say_secret(const struct connection *connection, int code)
 	if (!connection->secret || connection->closing || sp_greeted(&connection->parser))
 		return;
 	options->counters->violations++;
-	snprintf(text, sizeof text, "a TLS connection from %s came to nothing: %s (%s)", connection->origin, nng_strerror(code),
+	snprintf(text, sizeof text, "a TLS connection from %s failed: %s (%s)", connection->origin, nng_strerror(code),
 	         secret_fault(connection, code));
 	options->say(options->context, text);
 }

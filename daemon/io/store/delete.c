@@ -141,7 +141,7 @@ static int directory_delete(const struct files_place *place, int model, const ch
 
 static void remainder_report(const char *name, const struct reason *why, struct reason *warning)
 {
-	reason_set(warning, 0, "the directory '%s' of an earlier checkpoint stays: %.300s", name, why->text);
+	reason_set(warning, 0, "the directory '%s' of an old checkpoint cannot be deleted: %.300s", name, why->text);
 }
 
 int files_checkpoint_hide(const struct files_place *place, int model, const char *name, char *ret_name)

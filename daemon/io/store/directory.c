@@ -109,7 +109,7 @@ bool files_foreign_move(const struct files_place *place, int parent, const char 
 	snprintf(aside, sizeof aside, "%.200s%%%%file-%jd%06ld", name, (intmax_t)now.tv_sec, now.tv_nsec / 1000);
 	if (place->calls->renameat(parent, name, parent, aside) != 0)
 		return false;
-	reason_set(warning, 0, "a file or a link was in the place of a directory, and is now '%s'", aside);
+	reason_set(warning, 0, "found a file or a link where a directory should be, and renamed it to '%s'", aside);
 	return true;
 }
 

@@ -102,8 +102,8 @@ static int directory_delete(struct workspace *workspace, const struct plan_step 
 	if (code)
 		return reason_set(reason, code, "%s", why.text[0] ? why.text : status_text(code));
 	return reason_set(reason, 0,
-			  "'checkpoints/%s' stays on disk: it has marked checkpoints, files that emad has not written, "
-			  "or files that cannot be deleted yet",
+			  "'checkpoints/%s' was not deleted: it has marked checkpoints, files that emad has not "
+			  "written, or files that cannot be deleted yet",
 			  step->directory);
 }
 
@@ -296,7 +296,7 @@ int files_plan_run(struct workspace *workspace, void (*planner)(struct store_pla
 		const int failure = files_step_take(workspace, step, &why);
 
 		if (!code && (failure || why.text[0]))
-			reason_set(reason, 0, "%s%s", failure && step->is_optional ? "tidying up has failed: " : "",
+			reason_set(reason, 0, "%s%s", failure && step->is_optional ? "cleanup failed: " : "",
 				   why.text[0] ? why.text : status_text(failure));
 		if (!code && !step->is_optional)
 			code = failure;
@@ -322,7 +322,7 @@ void files_tidy(const struct files_place *place, struct store_job *job)
 		code = files_plan_run(&workspace, planners[i], &why);
 	workspace_close(&workspace);
 	if (code)
-		reason_set(&job->reason, 0, "tidying up has failed: %.300s", why.text);
+		reason_set(&job->reason, 0, "cleanup failed: %.300s", why.text);
 	else if (why.text[0])
 		job->reason = why;
 }

@@ -96,7 +96,8 @@ int files_claim_check(const struct files_place *place, struct reason *reason)
 {
 	if (!place->is_fenced || !place->is_fenced(place->fence))
 		return 0;
-	return reason_set(reason, STATUS_EBUSY, "the claim on the name has gone: another daemon may have taken over");
+	return reason_set(reason, STATUS_EBUSY,
+	                  "the lock file of this name is missing: another daemon may have taken over");
 }
 
 /* ---- sentences --------------------------------------------------------------------------------------------------- */
@@ -109,9 +110,9 @@ int files_failed(const struct files_place *place, struct reason *reason, const c
 	if (error == ENOSPC || error == EDQUOT)
 		hint = place->space_hint;
 	else if (error == EROFS)
-		hint = "; mount it for writing";
+		hint = "; remount it read-write";
 	else if (error == EACCES || error == EPERM)
-		hint = "; the state directory (--state-dir) and all below it must be the daemon's user's own";
+		hint = "; the daemon's user must own the state directory (--state-dir) and everything in it";
 	else if (error == ENOTDIR || error == ELOOP)
 		hint = "; a link or a file is in the place of a directory";
 	return reason_set(reason, -error, "%s '%.200s': %s%s", what, name, strerror(error), hint);
@@ -119,6 +120,8 @@ int files_failed(const struct files_place *place, struct reason *reason, const c
 
 int files_gone(const struct files_place *place, struct reason *reason)
 {
-	return reason_set(reason, -ENOENT, "'checkpoints' is gone from the state directory '%.200s': mount it again, or make it "
-	                  "again, empty, to continue without its contents", place->state_dir);
+	return reason_set(reason, -ENOENT,
+	                  "the directory 'checkpoints' is missing from the state directory '%.200s': mount it again, "
+	                  "or recreate it to continue without its contents",
+	                  place->state_dir);
 }

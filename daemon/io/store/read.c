@@ -35,7 +35,8 @@ int files_file_open(const struct files_place *place, int directory, const char *
 	if (place->calls->fstat(fd, &facts) != 0)
 		code = files_failed(place, reason, "looking at", name);
 	else
-		code = S_ISREG(facts.st_mode) ? 0 : reason_set(reason, STATUS_ECORRUPT, "%s is no file", name);
+		code = S_ISREG(facts.st_mode) ? 0
+		                              : reason_set(reason, STATUS_ECORRUPT, "%s is not a regular file", name);
 	if (code) {
 		place->calls->close(fd);
 		return code;
@@ -116,8 +117,8 @@ int files_manifest_read(const struct files_place *place, int directory, char **r
 	place->calls->close(fd);
 	if (!code && !generation_text_check(text, bytes))
 		code = reason_set(reason, STATUS_ECORRUPT,
-		                  "%s is cut off or damaged: the checksum at its end is not that of its %" PRIu64
-		                  " bytes", FILES_MANIFEST, bytes);
+		                  "%s is truncated or damaged: the checksum of its %" PRIu64 " bytes does not match",
+		                  FILES_MANIFEST, bytes);
 	if (code) {
 		free(text);
 		return code;

@@ -42,9 +42,10 @@ static void set_aside(const struct files_place *place, int model, const struct g
 	snprintf(aside, sizeof aside, "%s.bad-%" PRIu64, name, job->wall_us / 1000000);
 	reason_write(place, model, name, why.text);
 	if (files_name_aside(place, model, name, aside) != 0)
-		reason_set(&job->reason, 0, "%.300s (it stays in its place: %s)", why.text, strerror(errno));
+		reason_set(&job->reason, 0, "%.300s (it could not be quarantined: %s)", why.text, strerror(errno));
 	else if (files_synchronise(place, model) != 0)
-		reason_set(&job->reason, 0, "%.300s (it may be back after a power cut: %s)", why.text, strerror(errno));
+		reason_set(&job->reason, 0, "%.300s (it was quarantined, but syncing failed: %s)", why.text,
+		           strerror(errno));
 	store_job_touch(job, job->directory);
 }
 
@@ -59,7 +60,8 @@ static void quarantine(const struct files_place *place, int model, const struct 
 	if (files_claims_enter(&claimed, job, &guard) == 0)
 		set_aside(&claimed, model, checkpoint, job);
 	else
-		reason_set(&job->reason, 0, "%.300s (it stays in its place: another node writes the run)", why.text);
+		reason_set(&job->reason, 0, "%.300s (not quarantined, because another node is writing the run)",
+		           why.text);
 	files_claims_leave(&claimed, job, &guard);
 }
 
@@ -77,7 +79,7 @@ static int read_conclude(const struct files_place *place, int model, const struc
 		(void)files_run_id_read(place, model, checkpoint, &found_id, &ignored);
 	verdict = read_judge(code, run_id, found_id);
 	if (verdict == READ_REPLACED)
-		return reason_set(&job->reason, -ENOENT, "another run has taken the place of the checkpoint");
+		return reason_set(&job->reason, -ENOENT, "the checkpoint was replaced by another run's");
 	if (verdict == READ_QUARANTINE)
 		quarantine(place, model, checkpoint, job);
 	return code;

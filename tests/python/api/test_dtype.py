@@ -252,7 +252,7 @@ def test_without_a_dtype_all_is_as_it_is_kept(opened):
         ("int64", ValueError, "'int64'"),
         (torch.int64, ValueError, "'int64'"),
         (np.dtype("int8"), ValueError, "'int8'"),
-        (np.dtype(">f4"), ValueError, "foreign byte order"),
+        (np.dtype(">f4"), ValueError, "non-native byte order"),
         ("f16\0", ValueError, "NUL"),
         (16, TypeError, "16"),
         (float, TypeError, "float"),

@@ -144,7 +144,7 @@ def test_a_timeout_may_be_infinite(client, name):
 
 def test_handles_are_neither_copied_nor_pickled(client, name):
     with client.trainer(name, GOOD) as trainer, client.view(name) as view:
-        for handle, advice in ((client, "same url"), (trainer, "a Client of its own"), (view, "open a view")):
+        for handle, advice in ((client, "same url"), (trainer, "in each process"), (view, "open a view")):
             for how in (copy.copy, copy.deepcopy, pickle.dumps):
                 with pytest.raises(TypeError, match=advice):
                     how(handle)

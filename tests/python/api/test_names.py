@@ -243,7 +243,7 @@ def test_a_name_that_a_sentence_cuts_is_cut_between_characters(target):
             client.trainer("net", {"w": weights, name: weights}, resume="adapt", **spec).close()
             client.trainer("net", {"w": weights}, resume="adapt", **spec).close()
             assert client.status()["models"] == 1
-            with pytest.raises(emad.RefusedError, match="holds 4 NaN"):
+            with pytest.raises(emad.RefusedError, match="NaN or infinity in 1 tensor"):
                 client.trainer(f"net{shift}", {name: np.full(4, np.nan, np.float32)}, **spec)
             client.remove(f"net{shift}")
     assert "\\x" not in target.daemon.log()

@@ -365,7 +365,7 @@ def test_emactl_stop_ends_no_daemon_whose_averages_do_not_fit_on_the_disk(home: 
     pid = trainer.found()["pid"]
     refused = subprocess.run([emactl, "stop"], env=home, capture_output=True, text=True, check=False)
     assert refused.returncode == 74 and "not on disk: own/net: writing" in refused.stderr, refused
-    assert f"'kill {pid}' ends it" in refused.stderr
+    assert f"run 'kill {pid}'" in refused.stderr
     os.kill(pid, signal.SIGTERM)
     trainer.kill()
     wait_gone(pid)
@@ -429,7 +429,8 @@ def test_two_daemons_with_the_same_settings_share_no_port(home: dict[str, str]) 
     said = [trainer.end() for trainer in trainers]
     assert len(pids) == 2
     assert (
-        sum(f"other hosts cannot reach its daemon, for tcp://127.0.0.1:{port} is in use" in text for text in said) == 1
+        sum(f"other hosts cannot reach its daemon, because tcp://127.0.0.1:{port} is in use" in text for text in said)
+        == 1
     ), said
     assert sum("other hosts cannot reach this daemon there" in log for log in logs) == 1, logs
 
@@ -462,7 +463,7 @@ def test_where_a_socket_is_named_nothing_is_started(home: dict[str, str], emactl
     asked = subprocess.run([sys.executable, "-c", program], env=named, capture_output=True, text=True, check=False)
     assert "AwayError: no daemon answers at" in asked.stderr
     refused = subprocess.run([emactl, "start"], env=named, capture_output=True, text=True, check=False)
-    assert refused.returncode == 64 and "EMAD_SOCKET names the one at" in refused.stderr
+    assert refused.returncode == 64 and "EMAD_SOCKET selects the daemon at" in refused.stderr
     assert not (tmp_path / ".local").exists()
 
 

@@ -64,19 +64,21 @@ def test_the_first_rule_that_matches_wins_and_one_without_a_tensor_is_named(clie
 @pytest.mark.parametrize(
     "pattern, said",
     [
-        ("*.running_mean,*.count", "A RULE HAS ONE PATTERN: write one for each"),
-        ("head.bias norm.bias", "A RULE HAS ONE PATTERN: write one for each"),
-        (r"norm\.running_.*", "A PATTERN HAS * ? [a-z] AND LETTERS ALONE"),
-        ("norm.{count,running_mean}", "A PATTERN HAS * ? [a-z] AND LETTERS ALONE"),
+        ("*.running_mean,*.count", "a rule takes one pattern: write a rule for each"),
+        ("head.bias norm.bias", "a rule takes one pattern: write a rule for each"),
+        (r"norm\.running_.*", "patterns are globs"),
+        ("norm.{count,running_mean}", "patterns are globs"),
         ("'norm.*'", "without quotes"),
-        ("module.norm.*", "NAMES ARE WITHOUT WHAT WRAPPERS ADD"),
-        ("norm.[^r]*", "WRITE [!a-z] FOR OTHERS THAN a-z"),
-        ("running_mean", "A PATTERN IS FOR THE WHOLE NAME"),
-        ("running_*", "A PATTERN IS FOR THE WHOLE NAME"),
+        ("module.norm.*", "omit the prefixes that wrappers add"),
+        ("norm.[^r]*", "negate a set as [!a-z]"),
+        ("running_mean", "a pattern must match the whole name"),
+        ("running_*", "a pattern must match the whole name"),
     ],
 )
 def test_a_pattern_as_other_programs_have_them_is_told(client, name, pattern, said):
-    with pytest.warns(RuntimeWarning, match=f"rules do not do what is meant.*copy={re.escape(pattern)} .*{re.escape(said)}"):
+    with pytest.warns(
+        RuntimeWarning, match=f"has a mistake in the rule.*copy={re.escape(pattern)} .*{re.escape(said)}"
+    ):
         client.trainer(name, START, profiles={"ema": f"yolo;copy={pattern}"}, buffers=BUFFERS).close()
 
 
@@ -179,7 +181,7 @@ def test_mistakes_leave_the_profiles_as_they_are(client, name):
 def test_registrations_take_profiles_that_were_set_as_they_are(client, name):
     with client.trainer(name, START, profiles={"ema": "constant:decay=0.5"}, buffers=BUFFERS) as trainer:
         trainer.push(1, state(1), wait=True)
-    with pytest.raises(emad.ProfileError, match="resume=adapt"):
+    with pytest.raises(emad.ProfileError, match='resume="adapt"'):
         client.trainer(name, START, profiles={"ema": "constant:decay=0.9"}, buffers=BUFFERS)
     client.set_profiles(name, {"ema": "constant:decay=0.75"})
     with client.trainer(name, START, profiles={"ema": "constant:decay=0.5"}, buffers=BUFFERS) as trainer:
@@ -233,13 +235,17 @@ def test_adapt_continues_what_both_have_and_tells_the_difference(client, name):
     grown = {key: array for key, array in state(1).items() if not key.startswith("head")}
     grown["lora_a.weight"] = np.full(6, 1, np.float32)
     grown["neck.weight"] = np.full(2, 8, np.float32)
-    with pytest.raises(emad.ManifestError, match="resume=adapt"):
+    with pytest.raises(emad.ManifestError, match='resume="adapt"'):
         client.trainer(name, grown, profiles={"ema": "constant:decay=0.5"}, buffers=BUFFERS)
     with client.trainer(
         name, grown, profiles={"ema": "constant:decay=0.75", "new": "swa"}, buffers=BUFFERS, resume="adapt"
     ) as trainer:
         assert trainer.resumed and trainer.last_step == 1
-        for said in ("1 new ('neck.weight')", "1 gone ('head.weight')", "1 of another shape ('lora_a.weight')"):
+        for said in (
+            "1 new ('neck.weight')",
+            "1 removed ('head.weight')",
+            "1 with a different shape ('lora_a.weight')",
+        ):
             assert said in trainer.report
         assert average(client, name) == 0.5  # the old tensors, until the first new snapshot
         trainer.push(2, grown, wait=True)

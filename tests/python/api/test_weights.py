@@ -128,7 +128,7 @@ def test_a_weight_that_is_not_a_finite_number_above_0_is_refused(client, name, w
     with client.trainer(name, values(0), profiles=PROFILES) as trainer:
         with pytest.raises(emad.ArgumentError, match="finite number above 0"):
             trainer.push(1, values(1), weight=weight)
-        with pytest.raises(emad.ArgumentError, match="divide all weights"):
+        with pytest.raises(emad.ArgumentError, match="scale the update weights"):
             trainer.push(1, values(1), weight=2e6)
         assert trainer.push(1, values(1), wait=True).outcome == "applied"
 
@@ -169,7 +169,7 @@ def through_a_checkpoint_in_parts(state, ema, folder):
     found = {"ema": ema.state_dict()}
     checkpoint.load(found, checkpoint_id=folder)
     if emad._ema.state.LOADS_ONLY_TENSORS:
-        with pytest.warns(emad.UsageWarning, match="Give it the EMA itself"):
+        with pytest.warns(emad.UsageWarning, match="Pass the EMA itself"):
             ema.load_state_dict(found["ema"])
         with warnings.catch_warnings():
             warnings.simplefilter("error", emad.UsageWarning)

@@ -146,7 +146,7 @@ def test_one_grammar_for_all_commands(run):
         (["qqqqqqqqqq"], "'emactl --help' lists all"),
         (["list", "--tmeout", "3"], "unknown option '--tmeout'; did you mean '--timeout'?"),
         (["explain", "yolo", "--cals=3"], "unknown option '--cals'; did you mean '--calls'?"),
-        (["explain", "yolo", "--st", "3"], "option '--st' may mean several"),
+        (["explain", "yolo", "--st", "3"], "option '--st' is ambiguous; did you mean"),
         (["list", "-z"], "unknown option '-z'; 'emactl list --help' lists all"),
         (["--bogusbogus", "list"], "'emactl --help' lists all"),
         (["ping", "--timeout"], "option '--timeout' needs an argument: --timeout SECONDS"),
@@ -158,7 +158,7 @@ def test_one_grammar_for_all_commands(run):
         (["show"], "show needs MODEL"),
         (["export"], "export needs MODEL [PROFILE]"),
         (["export", "m"], "-o FILE"),
-        (["export", "m:a", "b", "-o", "f"], "two profiles, 'a' and 'b'"),
+        (["export", "m:a", "b", "-o", "f"], "two profiles were given, 'a' and 'b'"),
         (["export", "m", "-o", "-"], "cannot write to standard output"),
         (["export", "m", "-o", "f", "--min-step", "-1"], "--min-step takes a whole number"),
         (["export", "m", "-o", "f", "--dtype", "bf15"], "'bf15'; the nearest is 'bf16', all are f64, "),
@@ -169,7 +169,7 @@ def test_one_grammar_for_all_commands(run):
         (["posthoc", "m", "--std", ".1"], "posthoc needs the file to write: -o FILE"),
         (["posthoc", "m", "--std", ".1", "-o", "-"], "cannot write to standard output"),
         (["posthoc", "m", "--std", ".1", "-n", "--step", "0"], "--step takes a whole number from 1"),
-        (["posthoc", "m", "n", "--std", ".1", "-n"], "'n' is one too many; with --files the arguments are files"),
+        (["posthoc", "m", "n", "--std", ".1", "-n"], "'n'; to pass snapshot files, use --files"),
         (["posthoc", "f", "--files", "--from", "d", "--std", ".1", "-n"], "omit --from"),
         (["posthoc", "f", "--files", "--std", ".3", "-n"], "std is 0.3; it must be from 0.001 to 0.288675"),
         (["merge"], "merge needs FILE..."),
@@ -186,18 +186,18 @@ def test_one_grammar_for_all_commands(run):
         (["watch", "m", "--every", "0"], "--every takes a whole number from 1"),
         (["watch", "m", "--keep", "3"], "--keep goes with --exec"),
         (["watch", "m", "--until-step", "x"], "--until-step takes a whole number"),
-        (["top", "--sort", "stpe"], "--sort does not know 'stpe'; did you mean 'step'?"),
+        (["top", "--sort", "stpe"], "--sort has no column 'stpe'; did you mean 'step'?"),
         (["top", "--interval", "0"], "--interval takes seconds from 0.1 to 3600, not '0'"),
         (["verify"], "verify needs PATH"),
         (["explain"], "explain needs SCHEDULE"),
         (["explain", "yolo", "--calls", "0"], "--calls takes a whole number from 1"),
-        (["explain", "yolo", "--scale-batch", "0"], "--scale-batch takes how many times as large the batch is"),
+        (["explain", "yolo", "--scale-batch", "0"], "--scale-batch takes the new batch size divided by the old one"),
         (["explain", "yolo", "--scale-batch", "nan"], "a number above 0, not 'nan'"),
-        (["explain", "yolo", "--scale-batch", "1e10"], "give a factor above 0, at most 1e+09"),
+        (["explain", "yolo", "--scale-batch", "1e10"], "above 0 and at most 1e+09"),
         (["explain", "yolo", "--calls", "1.5"], "--calls takes a whole number"),
         (["explain", "yolo", "--calls", "99999999999999999999"], "--calls takes a whole number"),
         (["explain", "yolo", "--every", "0"], "--every takes a whole number from 1"),
-        (["explain", "yolo", "--start", "9223372036854775807", "--calls", "2"], "its step is beyond"),
+        (["explain", "yolo", "--start", "9223372036854775807", "--calls", "2"], "exceeds the largest possible step,"),
     ],
 )
 def test_a_wrong_command_line_is_explained(run, arguments, sentence):
@@ -216,7 +216,10 @@ def test_an_option_with_several_values_is_told(run):
 
 def test_a_place_in_the_command_of_a_watch_that_is_none_is_told(run):
     told = run("watch", "m", "--exec", "eval {file} {model_name}").stderr
-    assert told.startswith("warning: --exec: {model_name} stays as it is: there are {file}, {model}, {profile}, {step} and {version}\n")
+    assert told.startswith(
+        "warning: --exec: {model_name} is not a placeholder, and is left unchanged; "
+        "the placeholders are {file}, {model}, {profile}, {step} and {version}\n"
+    )
     assert "warning" not in run("watch", "m", "--exec", "eval {file} {step} | awk '{print}'").stderr
 
 

@@ -200,7 +200,7 @@ def test_an_average_is_not_lost_to_a_prefix(run, client, name, tmp_path):
     path = tmp_path / "ema.safetensors"
     safetensors_numpy.save_file({"ema_model." + key: array for key, array in state(7).items()}, path)
     assert "the names of 2 of the 2 tensors begin with 'ema_model.': --strip ema_model." in run("import", name, path, "--updates", 5000).stderr
-    with pytest.raises(emad.ManifestError, match=r"in the average begin with 'ema_model\.'"):
+    with pytest.raises(emad.ManifestError, match=r"in the stored run begin with 'ema_model\.'"):
         client.trainer(name, START, resume="adapt")
     with client.view(name) as view:
         assert view.updates == 5000 and (view["ema_model.body.w"] == 7).all()
@@ -208,7 +208,7 @@ def test_an_average_is_not_lost_to_a_prefix(run, client, name, tmp_path):
     with client.trainer(name, START, resume="adapt") as trainer:
         assert trainer.last_step == 5000
     other = {"other": np.ones(3, np.float32)}
-    with pytest.warns(RuntimeWarning, match="has none of these tensors"):
+    with pytest.warns(RuntimeWarning, match="has none of the model's tensors"):
         trainer = client.trainer(name, other, resume="adapt")
     trainer.push(5001, other, wait=True)
     trainer.close()

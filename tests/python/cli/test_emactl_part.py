@@ -34,9 +34,7 @@ def test_emactl_reads_a_part_of_an_average_only_with_the_option_part(
         with client.trainer(name, weights, attributes=mark) as trainer:
             trainer.push(1, weights, wait=True)
         refused = run()
-        assert refused.returncode == 65 and "that of node 1 of 3" in refused.stderr and "--part" in refused.stderr, (
-            refused
-        )
+        assert refused.returncode == 65 and "node 1 of 3" in refused.stderr and "--part" in refused.stderr, refused
         assert not list(tmp_path.iterdir())
         assert run("--part").returncode == 0
         client.remove(name)

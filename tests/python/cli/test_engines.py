@@ -94,7 +94,7 @@ def test_a_publisher_ends_although_an_engine_never_does(training, publish, talks
         assert publisher.returncode == UNAVAILABLE
         errors = {line["error"] for line in lines if f":{port}/" in line["url"]}
         late = f"127.0.0.1:{port}{PATH} has not answered in full within "
-        assert errors and all(error.startswith(late) and "--notify-timeout allows more" in error for error in errors)
+        assert errors and all(error.startswith(late) and "raise --notify-timeout" in error for error in errors)
         server.shutdown(socket.SHUT_RDWR)
     other.wait(PATH, weight_version="000001")
     other.shutdown()

@@ -220,11 +220,14 @@ def test_the_decays_of_rules_are_scaled_with_the_batch_too(explain, scaled):
 
 
 def test_a_schedule_that_cannot_be_scaled_is_refused_with_the_reason(explain):
-    for schedule, why in (("swa", "same share of the run"), ("torch-ema", "with use_num_updates=0 it can be")):
+    for schedule, why in (
+        ("swa", "same fraction of the run"),
+        ("torch-ema", "it can be scaled with use_num_updates=0"),
+    ):
         result = explain(schedule, "--scale-batch", "8")
         assert result.returncode == DATA and why in result.stderr and result.stdout == ""
     error = json.loads(explain("swa", "--scale-batch", "8", "--json").stderr)["error"]
-    assert error["name"] == "schedule" and "same share" in error["message"]
+    assert error["name"] == "schedule" and "same fraction" in error["message"]
 
 
 def test_the_page_on_schedules_is_what_explain_prints(explain):

@@ -69,7 +69,7 @@ def test_whatever_hands_out_a_best_version_names_its_profile(client, daemon, ema
     assert ": profile raw, " in run("export", name, *export).stdout
     other = run("export", name, "ema", *export)
     assert ": profile ema, " in other.stdout
-    assert "is that of the profile raw" in other.stderr
+    assert "was scored by the profile raw" in other.stderr
     assert "accuracy=raw" in shown(emactl, daemon.url, "history", name)
     finish(client, name, resume="never")
     client.checkpoint(name)
@@ -167,14 +167,14 @@ def test_a_number_in_quotes_is_not_taken_for_a_name():
 
 
 def test_a_tiny_decay_is_explained_in_whole_sentences(client, name):
-    with pytest.warns(emad.DaemonWarning, match=r"write decay=0\.999\. The tensors of the profile ema: 1 averaged"):
+    with pytest.warns(emad.DaemonWarning, match=r"write decay=0\.999$"):
         client.trainer(name, WEIGHTS, profiles={"ema": "constant:decay=0.001"}).close()
 
 
 def test_a_trainer_hears_how_long_another_job_waits_for_its_name(client, daemon, name):
     with client.trainer(name, WEIGHTS) as trainer, emad.Client(daemon.url) as other:
         emad._client.announce_waiting(other, name, 0, 30)
-        with pytest.warns(emad.DaemonWarning, match="waits up to 30 s"):
+        with pytest.warns(emad.DaemonWarning, match="exits within 30 s"):
             trainer.push(1, WEIGHTS, wait=True)
 
 
@@ -239,3 +239,16 @@ def test_list_before_any_run_says_so(emactl, tmp_path):
     done = subprocess.run([emactl, "list"], env={"HOME": tmp_path}, capture_output=True, text=True, check=False)
     assert done.returncode == 69
     assert "no runs yet" in done.stderr
+
+
+@pytest.mark.parametrize("path", ["./runs/exp1", "/runs/exp1", "runs/exp1/", "../runs//exp1"])
+def test_a_path_as_the_name_gets_a_name_that_works(client, path):
+    with pytest.raises(emad.NameError, match="try 'runs/exp1'"):
+        client.trainer(path, WEIGHTS)
+
+
+def test_a_score_without_a_name_is_shown_one(client, name):
+    with emad.torch.ModelEMA(torch.nn.Linear(1, 1), name=name, client=client) as ema, client.view(name) as view:
+        for scored in (ema, view):
+            with pytest.raises(TypeError, match=r"score\(accuracy="):
+                scored.score(0.9)

@@ -264,7 +264,9 @@ def test_apply_replaces_what_it_wrote_and_refuses_the_rest(training, publish, ru
     file.write_bytes(whole)
     assert run("apply", to, "--to", tmp_path / "like").returncode == CANNOT_CREATE
     result = run("apply", to, "--to", local, "--number", 9)
-    assert result.returncode == NO_INPUT and "has no version 9: it is still to come; the newest is 3" in result.stderr
+    assert (
+        result.returncode == NO_INPUT and "has no version 9: it is not published yet; the newest is 3" in result.stderr
+    )
     result = run("publish", training.trainer.model, "--like", tmp_path / "like", "--to", tmp_path / "none" / "to")
     assert result.returncode == NO_INPUT and "its parent directory does not exist" in result.stderr
     assert run("apply", tmp_path / "like", "--to", local).returncode == NO_INPUT

@@ -250,8 +250,8 @@ def test_without_page_locks_there_is_pinned_memory(device, client, name, caplog)
             ema.update(training.model)
             assert device.counts().host_waits == 0
             assert wrong_tensors(ema, training.state()) == []
-    assert [record.getMessage() for record in caplog.records if "does not lock" in record.getMessage()] == [
-        f"'{name}': {DEVICE} does not lock the pages of shared memory: pushes are copied twice, by way of pinned memory"
+    assert [record.getMessage() for record in caplog.records if "cannot pin" in record.getMessage()] == [
+        f"'{name}': {DEVICE} cannot pin shared memory, so each update makes an extra copy through pinned memory"
     ]
 
 
@@ -405,7 +405,7 @@ def test_masters_are_averaged_in_the_place_of_parameters(device, client, name):
                 assert torch.allclose(view.tensor(key), value + 3.375, atol=1e-5), key
         with ema.average_parameters(model):
             assert model[0].weight.dtype == torch.bfloat16
-    with pytest.raises(emad.ManifestError, match="'9.weight' of weights is no tensor of the model"):
+    with pytest.raises(emad.ManifestError, match="'9.weight', which is not a tensor of the model"):
         emad.torch.ModelEMA(model, weights={"9.weight": masters["0.weight"]}, client=client)
 
 

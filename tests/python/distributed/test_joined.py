@@ -196,7 +196,7 @@ def test_a_node_that_lags_gives_the_newest_common_step(clusters, tool, exported)
     assert "newest that all nodes have" in watched.stderr
 
 
-@pytest.mark.filterwarnings("ignore:emad. .*kept the old average")
+@pytest.mark.filterwarnings("ignore:emad. .*and averaged the rest")
 def test_what_one_node_has_skipped_is_reported_later(clusters, exported):
     cluster = clusters(2)
     for run, options, cause in (("a", {"skipped": {2: 1}}, "same steps"), ("b", {"spoiled": {2: 1}}, "NaN")):
@@ -237,9 +237,7 @@ def test_a_missing_node_is_refused_unless_it_has_a_replica(clusters, exported, r
     assert "replica" in warning
 
 
-@pytest.mark.parametrize(
-    ("other", "cause"), [({"launch": "other"}, "different launch"), ({"run": "other"}, "different run")]
-)
+@pytest.mark.parametrize(("other", "cause"), [({"launch": "other"}, "two jobs"), ({"run": "other"}, "different run")])
 def test_shards_of_two_launches_or_runs_are_refused(clusters, refused, other, cause):
     one, two = clusters(2), clusters(2, "other")
     one.train(2, POSTHOC)

@@ -149,7 +149,7 @@ def test_what_is_missing_or_does_not_belong_together_is_named(together, nodes, n
     push_all(trainers, 1)
 
     node = together.nodes[1]
-    with node.view(name) as view, pytest.raises(emad.ManifestError, match="node 1 of 2: emad.Client"):
+    with node.view(name) as view, pytest.raises(emad.ManifestError, match="node 1 of 2.*emad.Client"):
         view.state_dict()
     with pytest.raises(emad.ManifestError, match="node 1 of 2"):
         node.export(name, None, "/dev/null")
@@ -163,7 +163,7 @@ def test_what_is_missing_or_does_not_belong_together_is_named(together, nodes, n
     with emad.Client([second]) as alone, pytest.raises(emad.ManifestError, match="node 0 is not among them"):
         alone.view(name)
 
-    with pytest.raises(emad.SystemCallError, match="no tensor 'bais'; the nearest is 'bias'"):
+    with pytest.raises(emad.SystemCallError, match="no tensor 'bais'; did you mean 'bias'"):
         together.view(name, tensors=["bais"])
 
     trainers[0].push(2, part_of(0, 2), wait=True)  # the other node never comes there
@@ -208,7 +208,7 @@ def test_who_downloads_a_part_has_to_ask_for_it(served, web, name):
         path = f"/v1/models/{name}/ema.safetensors"
         for refused in path, f"{path}?part=0":
             answer = web.json(refused, 409)
-            assert "that of node 1 of 2" in answer["message"]
+            assert "node 1 of 2" in answer["message"]
             assert "?part=1" in answer["message"]
         assert web.request(f"{path}?part=1").status == 200
         client.remove(name)

@@ -132,7 +132,7 @@ def test_a_node_with_a_nan_holds_up_no_other_and_all_ranks_hear_of_it(begin, tmp
         for text in (told, also_told):
             assert any("at node 1 (" in line and "part1" in line for line in text), text
         with pytest.warns(
-            RuntimeWarning, match=f"at {nodes[1].url}: step 2: tensor 'part1' holds 3 NaN"
+            RuntimeWarning, match=f"at {nodes[1].url}: step 2: NaN or infinity in 1 tensor, first in 'part1'"
         ):  # readers hear of it, too
             assert values_of(nodes, name) == (2, average_at(2), average_at(1))
         do_all(ranks, "update", 3)

@@ -43,5 +43,5 @@ def test_a_rank_may_hold_several_boxes_of_a_tensor_and_none_of_a_scalar(client, 
 def test_boxes_of_one_rank_that_overlap_are_refused(client, name):
     row = np.zeros((1, 4), "f4")
     pieces = {"w": [emad.Piece((2, 4), (0, 0))] * 2}
-    with pytest.raises(emad.ManifestError, match="rank 0 holds some elements twice"):
+    with pytest.raises(emad.ManifestError, match="the shards of rank 0 overlap"):
         client.trainer(name, {"w": [row, row]}, pieces=pieces)

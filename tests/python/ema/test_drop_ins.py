@@ -137,7 +137,7 @@ def test_parameters_are_held_weakly(daemon):
         del model, optimizer
         gc.collect()
         assert died() is None
-        with pytest.raises(ValueError, match="do not exist"):
+        with pytest.raises(ValueError, match="were garbage-collected"):
             ema.update()
         ema.fence()
         gc.collect()

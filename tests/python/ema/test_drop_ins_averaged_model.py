@@ -357,14 +357,14 @@ def test_a_count_that_is_set_takes_effect(client, name, model, strategy):
                 if count is not None:
                     one.n_averaged.fill_(count)
         assert_same(averaged.state_dict(), reference.state_dict())
-        with pytest.raises(AttributeError, match="use_buffers belongs to the schedule"):
+        with pytest.raises(AttributeError, match="use_buffers cannot be assigned after the EMA"):
             averaged.use_buffers = True
     with AveragedModel(model, name=name, client=client, **ours) as averaged:
         assert_same(averaged.state_dict(), reference.state_dict())
 
 
 def test_strategies_that_are_none_are_refused(client, name, model):
-    with pytest.raises(TypeError, match="a function, or a schedule"):
+    with pytest.raises(TypeError, match="a function or a schedule"):
         AveragedModel(model, avg_fn=0.9, name=name, client=client)
     with pytest.raises(ValueError, match="multi_avg_fn"):
         AveragedModel(model, avg_fn="swa", multi_avg_fn="swa", name=name, client=client)

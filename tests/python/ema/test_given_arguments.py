@@ -18,13 +18,17 @@ MODEL = nn.Linear(3, 3)
 OPTIMIZER = torch.optim.SGD(MODEL.parameters(), 0.1)
 
 REFUSED = {
-    "ModelEMA('run', model)": (lambda: ModelEMA("run", MODEL), "decay is a Linear; .* the model is the first argument"),
-    "ModelEMA(parameters)": (lambda: ModelEMA(MODEL.parameters()), "model is a builtins.generator"),
-    "ModelEMA(model, 'run')": (lambda: ModelEMA(MODEL, "run"), "decay is 'run'; a number is accepted.* name='run'"),
+    "ModelEMA('run', model)": (lambda: ModelEMA("run", MODEL), "decay is a Linear; .* the model as the first argument"),
+    "ModelEMA(parameters)": (lambda: ModelEMA(MODEL.parameters()), "model is a generator; .* not model.parameters"),
+    "ModelEMA(model, 'run')": (lambda: ModelEMA(MODEL, "run"), "decay is 'run'; expected a number.* name='run'"),
     "ModelEMA(model, Path)": (lambda: ModelEMA(MODEL, Path("a/run")), "decay is .* name='a/run'"),
+    "ModelEMA(decya=)": (lambda: ModelEMA(MODEL, decya=0.9), "did you mean 'decay'"),
+    "ModelEMA(beta=)": (lambda: ModelEMA(MODEL, beta=0.9), "did you mean 'decay'"),
+    "ModelEMA(xyz=)": (lambda: ModelEMA(MODEL, xyz=0.9), "decay, updates, tau, .*posthoc"),
+    "ModelEMA(profiles=decays)": (lambda: ModelEMA(MODEL, profiles={"slow": 0.999}), "constant:decay="),
     "ModelEMA(model, optimizer)": (lambda: ModelEMA(MODEL, OPTIMIZER), "decay is a SGD; .* optimizer="),
     "ModelEMA(model, 0.9, optimizer)": (lambda: ModelEMA(MODEL, 0.9, OPTIMIZER), "updates is a SGD; .* optimizer="),
-    "ModelEMA(model, name=model)": (lambda: ModelEMA(MODEL, name=MODEL), "name is a Linear; a text"),
+    "ModelEMA(model, name=model)": (lambda: ModelEMA(MODEL, name=MODEL), "name is a Linear; expected a string"),
     "ModelEmaV3(model, 'run')": (lambda: ModelEmaV3(MODEL, "run"), "decay is 'run'.* name='run'"),
     "ModelEmaV3(model, 0.9, optimizer)": (
         lambda: ModelEmaV3(MODEL, 0.9, OPTIMIZER),
@@ -42,7 +46,10 @@ REFUSED = {
     ),
     "Exponential('run')": (lambda: ExponentialMovingAverage("run", 0.9), "parameter 0 is a str; give model.parameters"),
     "Exponential(optimizer)": (lambda: ExponentialMovingAverage(OPTIMIZER, 0.9), "parameters is a SGD; .* optimizer="),
-    "Exponential(weight)": (lambda: ExponentialMovingAverage(MODEL.weight, 0.9), "parameters is a Parameter; model"),
+    "Exponential(weight)": (
+        lambda: ExponentialMovingAverage(MODEL.weight, 0.9),
+        "parameters is a Parameter; expected model",
+    ),
     "Exponential(parameters, 'run')": (
         lambda: ExponentialMovingAverage(MODEL.parameters(), "run"),
         "decay is 'run'.* name='run'",
@@ -99,15 +106,15 @@ def test_another_module_may_be_put_in_the_place_of_the_averaged_one(client: Any,
         setattr(ema, shown, other)
         (ema.update if kind is ModelEMA else ema.update_parameters)(model)
         assert getattr(ema, shown) is other and other.bias.tolist() == [6] * 3
-        with pytest.raises(emad.ManifestError, match=f"it has another 'weight'.*name='{name}' and resume='adapt'"):
+        with pytest.raises(emad.ManifestError, match=f"it has a different 'weight'.*name='{name}' and resume='adapt'"):
             setattr(ema, shown, nn.Linear(2, 3))
         for value in ("run", None):
-            with pytest.raises(TypeError, match="the averaged module is .*; a torch.nn.Module is accepted"):
+            with pytest.raises(TypeError, match="the averaged module is .*; expected a torch.nn.Module"):
                 setattr(ema, shown, value)
 
 
 def test_a_name_in_the_place_of_the_model_is_told_where_it_belongs(client: Any) -> None:
-    with pytest.raises(TypeError, match="give the model first, and name='run42/net'"):
+    with pytest.raises(TypeError, match="pass the model first, and name='run42/net'"):
         ModelEMA("run42/net", client=client)
 
 

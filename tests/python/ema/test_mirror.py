@@ -431,9 +431,9 @@ def test_parameters_without_names_are_not_mistaken_for_each_other(client, name):
     model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2))
     options = {"name": name, "client": client, "resume": "adapt"}
     ema = emad.torch.ExponentialMovingAverage(model[1].parameters(), 0.5, **options)
-    with ema, pytest.raises(ValueError, match="4 parameters; the average is one of 2: .*module=model"):
+    with ema, pytest.raises(ValueError, match="4 parameters, but the EMA has 2: .*module=model"):
         ema.update(model.parameters())
-    with pytest.raises(emad.ManifestError, match="nobody knows which have stayed: .*module=model.*shadow_params"):
+    with pytest.raises(emad.ManifestError, match="they have no names: .*module=model.*shadow_params"):
         emad.torch.ExponentialMovingAverage(model.parameters(), 0.5, **options)
     emad.torch.ExponentialMovingAverage(model[1].parameters(), 0.5, **options).close()
     options["name"] = f"{name}/named"
@@ -714,7 +714,7 @@ def test_buffers_that_are_no_numbers_are_carried_along(client, name):
     for make in (emad.torch.ModelEMA, emad.torch.AveragedModel):
         ema = make(model, name=f"{name}/{make.__name__}", client=client)
         update = getattr(ema, "update", None) or ema.update_parameters
-        assert "not averaged: mask (float32), mean (float32)" in ema.report
+        assert "without averaging: mask (float32), mean (float32)" in ema.report
         update(model)
         with torch.no_grad():
             model.weight += 1
@@ -729,17 +729,17 @@ def test_buffers_that_are_no_numbers_are_carried_along(client, name):
         model.mean.fill_(float("nan"))
         ema.close()
         again = make(model, name=f"{name}/{make.__name__}", client=client)
-        assert "not averaged: mask (float32), mean (float32)" in again.report and again._engine.updates == 2
+        assert "without averaging: mask (float32), mean (float32)" in again.report and again._engine.updates == 2
     # A user who wants such buffers averaged, or has rules for them, gets that.
     for options in ({"guards": "nonfinite=apply"}, {"schedule": "yolo;drop=m*"}):
         for _ in range(2):
             ema = emad.torch.ModelEMA(model, name=f"{name}/{next(iter(options))}", client=client, **options)
             ema.update(model)
-            assert "not averaged" not in ema.report
+            assert "without averaging" not in ema.report
             ema.close()
         assert ema.updates == 2
     model.weight.data[0] = float("nan")
-    with pytest.raises(emad.RefusedError, match="'weight' holds 1 NaN"):
+    with pytest.raises(emad.RefusedError, match="first in 'weight'"):
         emad.torch.ModelEMA(model, name=f"{name}/refused", client=client)
 
 
@@ -757,9 +757,7 @@ def test_a_trainer_leaves_out_what_has_no_average(client, name):
     tensors = {"w": torch.ones(2), "packed": np.ones(2, np.uint16), "table": torch.eye(2).to_sparse()}
     profiles = {"ema": "constant:decay=0;drop=packed"}
     with client.trainer(name, tensors, profiles=profiles, buffers=["packed"]) as trainer:
-        assert (
-            "left out, for such values have no average: packed (uint16), table (sparse_coo float32)" in trainer.report
-        )
+        assert "skipped, because they cannot be averaged: packed (uint16), table (sparse_coo float32)" in trainer.report
         trainer.push(1, tensors, wait=True)
         with client.view(name) as view:
             assert list(view) == ["w"]
@@ -767,7 +765,7 @@ def test_a_trainer_leaves_out_what_has_no_average(client, name):
 
 def test_a_decay_that_is_assigned_is_refused(client, name):
     ema = emad.torch.ModelEMA(nn.Linear(1, 1), decay=0.99, name=name, client=client)
-    with pytest.raises(AttributeError, match="fixed at its start: change it with `emactl profile set"):
+    with pytest.raises(AttributeError, match="has started: change its schedule with `emactl profile set"):
         ema.decay = 0.5
     assert ema.decay == 0.99
     of_timm = emad.torch.ModelEmaV3(nn.Linear(1, 1), decay=0.99, name=f"{name} of timm", client=client)
@@ -777,7 +775,7 @@ def test_a_decay_that_is_assigned_is_refused(client, name):
     for average, attribute in ((ema, "tau"), (of_timm, "decay"), (of_timm, "use_warmup"), (of_parameters, "decay")):
         before = getattr(average, attribute)
         command = re.escape(f"`emactl profile set {shlex.quote(average.name)} ema=")
-        with pytest.raises(AttributeError, match=f"fixed at its start: change it with {command}"):
+        with pytest.raises(AttributeError, match=f"has started: change its schedule with {command}"):
             setattr(average, attribute, 0.5)
         assert getattr(average, attribute) == before
 

@@ -665,12 +665,12 @@ def test_what_is_not_a_model_or_an_optimizer_is_refused(client, name, model):
 
 
 def test_a_decay_beside_another_schedule_is_told_to_have_no_effect(client, name, model):
-    with pytest.warns(RuntimeWarning, match=r"beside schedule='swa' there is no effect of decay=0\.99, tau=500: write"):
+    with pytest.warns(RuntimeWarning, match=r"ignoring decay=0\.99, tau=500, because schedule='swa'"):
         ModelEMA(model, decay=0.99, tau=500, schedule="swa", name=name, client=client).close()
-    with pytest.warns(RuntimeWarning, match=r"beside schedule='yolo' there is no effect of decay=0\.9: write"):
+    with pytest.warns(RuntimeWarning, match=r"ignoring decay=0\.9, because schedule='yolo'"):
         ModelEMA(model, decay=0.9, profiles={"ema": "yolo"}, name=f"{name}/twice", client=client).close()
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         ModelEMA(model, decay=0.99, schedule="constant: decay=.99;copy=*.bias", name=f"{name}/same", client=client).close()
-    with pytest.raises(TypeError, match="schedule is 0.999; a text such as 'constant:decay=0.999' is accepted"):
+    with pytest.raises(TypeError, match="schedule is 0.999; expected a string such as 'constant:decay=0.999'"):
         ModelEMA(model, schedule=0.999, client=client)

@@ -116,5 +116,5 @@ def test_a_schedule_has_the_values_of_what_it_follows(
 
 def test_every_that_misses_updates_of_the_schedule_gives_a_warning(client: Any, name: str) -> None:
     model = torch.nn.Linear(2, 2)
-    with pytest.warns(RuntimeWarning, match="one update in 4, which every=3 does not always copy"):
+    with pytest.warns(RuntimeWarning, match="once in 4 steps, but every=3 skips some"):
         ModelEMA(model, schedule="bema:update_freq=4", every=3, name=name, client=client).close()

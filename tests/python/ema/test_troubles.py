@@ -261,7 +261,7 @@ def test_mistakes_of_the_caller_are_raised(client, name):
         ema.update(model, metadata=["a"])
     with pytest.raises(emad.ManifestError, match="weight"):
         ema.update(torch.nn.Linear(4, 2))
-    with pytest.raises(emad.ManifestError, match="was not there"):
+    with pytest.raises(emad.ManifestError, match="was added to the model"):
         ema.update(torch.nn.BatchNorm1d(3))
     ema.close()
     with pytest.raises(emad.ClosedError):

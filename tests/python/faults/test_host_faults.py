@@ -628,7 +628,9 @@ def test_what_a_control_group_has_no_room_for_is_refused(tmp_path, grouped, refe
         process.logged("at most 0.1 GiB of shared memory")
         with emad.Client(process.url) as client:
             train(client, reference, 3)
-            with pytest.raises(emad.OutOfMemoryError, match=r"needs \d+ bytes .*, but \d+ of \d{8} \(memory-max\) are left"):
+            with pytest.raises(
+                emad.OutOfMemoryError, match=r"needs \d+ bytes .*, but only \d+ of \d{8} \(memory-max\) are left"
+            ):
                 client.trainer("large", {"w": np.zeros(16 << 20, np.float32)})
             train(client, reference, 3)
             reference.check(client)
@@ -658,10 +660,15 @@ def test_a_control_group_without_room_for_the_first_step_refuses_the_training(tm
 
     try:
         with emad.Client(process.url) as client:
-            with pytest.raises(emad.OutOfMemoryError, match=r"it needs \d+ MB, and \d+ MB are left in this container"):
+            with pytest.raises(
+                emad.OutOfMemoryError, match=r"it needs \d+ MB, but only \d+ MB are left in this container"
+            ):
                 emad.torch.ModelEMA(model, optimizer=torch.optim.Adam(model.parameters()), name="net", client=client)
             assert is_there or not client.list()["models"]
-            with pytest.warns(RuntimeWarning, match=r"may run out of memory in its first step.* it needs \d+ MB, and \d+ MB are left"):
+            with pytest.warns(
+                RuntimeWarning,
+                match=r"may run out of memory in its first step.* it needs \d+ MB, but only \d+ MB are left",
+            ):
                 ema = emad.torch.ModelEMA(model, optimizer=Lion(model.parameters()), name="net", client=client)
             ema.update(model)
             ema.flush()

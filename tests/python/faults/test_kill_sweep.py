@@ -301,7 +301,7 @@ def test_no_limit_takes_the_staged_checkpoint_of_a_run_that_goes_on_in_memory(tr
         # The files cannot tell, because the daemon may at any moment replace them by a checkpoint of its own. The log can: a limit
         # logs what it deletes, and the lines come in order.
         training.process.signal(signal.SIGHUP)
-        training.process.logged("the configuration was read again", 2)
+        training.process.logged("the configuration was reloaded", 2)
         assert not re.search(rf"{NAME}: deleting .*\(step 4\)", training.process.log())
 
 

@@ -68,8 +68,8 @@ def test_complex_and_packed_tensors_are_read_merged_and_left_out(run, client, na
     assert header["c"]["dtype"] == "C64" and header["packed"]["dtype"] == "U32"
     assert np.frombuffer(merged["c"], np.complex64).tolist() == [2 + 3j, 4 - 2j]
     assert np.frombuffer(merged["packed"], np.uint32).tolist() == [7, 3]
-    assert "U32, whose" not in run("get", files[0], "w").stderr
-    assert "is of dtype U32" in run("get", files[0], "packed", status=65).stderr
+    assert "its dtype U32" not in run("get", files[0], "w").stderr
+    assert "its dtype U32" in run("get", files[0], "packed", status=65).stderr
     assert "skipped 1 tensors" in run("import", name, files[0], "--updates", 5).stderr
     with client.view(name) as view:
         assert {key: value.tolist() for key, value in view.state_dict().items()} == {
@@ -321,6 +321,6 @@ def test_blanks_in_a_profile_do_not_matter(run, name, tmp_path):
     )
     assert json.loads(done.stdout)["updates"] == 500000
     assert (
-        "a name as well: ema=yolo"
+        "name: write ema=yolo"
         in run("import", f"{name}-2", tmp_path / "w.safetensors", "--profile", "yolo", status=65).stderr
     )

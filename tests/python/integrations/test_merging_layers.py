@@ -103,7 +103,7 @@ def switch(model, mode):
         getattr(model, mode)()
 
 
-pytestmark = pytest.mark.filterwarnings("ignore:emad. beside schedule")
+pytestmark = pytest.mark.filterwarnings("ignore:emad. ignoring .* because schedule")
 
 
 @pytest.fixture

@@ -68,7 +68,7 @@ def token_files(tmp_path):
     return files
 
 
-def reload(daemon, said="was read again"):
+def reload(daemon, said="was reloaded"):
     """Has the daemon read its files again, and waits until it has said so."""
     before = len(daemon.log())
     daemon.signal(signal.SIGHUP)
@@ -139,7 +139,7 @@ def test_a_daemon_that_ends_between_two_pushes_is_found_again(plain):
 
 def test_admin_is_left_to_nobody_without_a_token(plain):
     with emad.Client(plain.tcp) as client, client.trainer("net", values(5, 0), profiles=HALF):
-        with pytest.raises(emad.SystemCallError, match="without a token may not admin"):
+        with pytest.raises(emad.SystemCallError, match="without a token lacks admin"):
             client.remove("net")
 
 
@@ -173,7 +173,7 @@ def test_every_token_may_do_what_its_class_allows(tmp_path, token_files, anonymo
                     if classes.index(kind) <= granted:
                         ask()
                         continue
-                    with pytest.raises(emad.SystemCallError, match=f"may not {kind}"):
+                    with pytest.raises(emad.SystemCallError, match=f"lacks {kind} permission"):
                         ask()
 
 
@@ -260,11 +260,11 @@ def test_a_daemon_s_certificate_must_be_right(tmp_path, token_files):
     secure = Secure(tmp_path, token_files)
     with running(tmp_path / "run", secure.settings) as daemon:
         for number, wrong in enumerate(({"tls_ca": secure.other.certificate}, {"tls_name": "elsewhere"}), 1):
-            with pytest.raises(emad.SystemCallError, match="TLS handshake.*EMAD_TLS_CA, and for this name"):
+            with pytest.raises(emad.SystemCallError, match="TLS handshake.*EMAD_TLS_CA, and matches the host name"):
                 secure.client(**wrong)
-            daemon.logged("came to nothing: Cryptographic error (it gave up because of our certificate", number)
+            daemon.logged("failed: Cryptographic error (it rejected the daemon's certificate", number)
             works(secure.client(), f"net{number}")
-        assert re.search(r"warning: a TLS connection from 127\.0\.0\.1:\d+ came to nothing", daemon.log())
+        assert re.search(r"warning: a TLS connection from 127\.0\.0\.1:\d+ failed", daemon.log())
 
 
 @pytest.mark.long
@@ -272,9 +272,9 @@ def test_a_daemon_s_certificate_may_not_have_expired(tmp_path, token_files):
     secure = Secure(tmp_path, token_files)
     secure.authority.sign("daemon", days=0)
     with running(tmp_path / "run", secure.settings) as daemon:
-        with pytest.raises(emad.SystemCallError, match="TLS handshake.*is the daemon's certificate valid"):
+        with pytest.raises(emad.SystemCallError, match="TLS handshake.*. Check that the daemon's certificate is valid"):
             secure.client()
-        daemon.logged("it gave up because of our certificate")
+        daemon.logged("it rejected the daemon's certificate")
         # The same listener works when it has a valid certificate.
         secure.authority.sign("daemon")
         reload(daemon)
@@ -288,13 +288,17 @@ def test_clients_certificates_are_asked_for(tmp_path, token_files):
     good = dict(zip(("tls_certificate", "tls_key"), secure.authority.sign("client")))
     expired = dict(zip(("tls_certificate", "tls_key"), secure.authority.sign("expired", days=0)))
     foreign = dict(zip(("tls_certificate", "tls_key"), secure.other.sign("foreign")))
-    judged = "was refused: its certificate is missing, expired, or of another authority than tls-ca="
-    missing = r"the daemon asks for a certificate \(tls-ca=.*missing, expired, or of another authority: see EMAD_TLS_CERTIFICATE"
+    judged = "was refused: its certificate is missing, expired, or not signed by tls-ca="
+    missing = r"the daemon requires a client certificate.*missing, expired, .*tls-ca=: check EMAD_TLS_CERTIFICATE"
     matrix = {
         "none": ({}, judged, missing),
         "expired": (expired, judged, missing),
-        "of another authority": (foreign, judged, missing),
-        "of another key": ({**good, "tls_key": foreign["tls_key"]}, "not that of its key", "EMAD_TLS_CERTIFICATE.* key .EMAD_TLS_KEY"),
+        "not signed by": (foreign, judged, missing),
+        "of another key": (
+            {**good, "tls_key": foreign["tls_key"]},
+            "not match its key",
+            "EMAD_TLS_CERTIFICATE.* key .EMAD_TLS_KEY",
+        ),
     }
     with running(tmp_path / "run", secure.settings) as daemon:
         for number, (what, (wrong, reason, sentence)) in enumerate(matrix.items()):
@@ -337,7 +341,7 @@ def test_certificates_and_tokens_are_read_again(tmp_path, token_files):
             token_files["daemon"].write_text("".join(lines))
             reload(daemon)
             assert before.list() == {"models": []}
-            with pytest.raises(emad.SystemCallError, match="'trainer' may not push"):
+            with pytest.raises(emad.SystemCallError, match="'trainer' lacks push permission"):
                 before.trainer("net", values(5, 0), profiles=HALF)
         with pytest.raises(emad.SystemCallError, match="TLS handshake"):
             secure.client()
@@ -372,7 +376,7 @@ def test_files_that_cannot_be_used_leave_all_as_it_was(tmp_path, token_files):
         for file in (secure.certificate, secure.key, token_files["daemon"]):
             before = file.read_bytes()
             file.write_text("nonsense")
-            reload(daemon, "the configuration stays as it was")
+            reload(daemon, "the configuration was not reloaded")
             works(secure.client(), file.name)
             file.write_bytes(before)
 
@@ -474,7 +478,9 @@ def test_an_address_that_cannot_be_listened_at_ends_the_start_with_the_reason(tm
     url = f"tcp://127.0.0.1:{port}"
     with socket.create_server(("127.0.0.1", port)):
         daemon = DaemonProcess(directory, f"[network]\nlisten={url}\nanonymous=push\n")
-        assert f"cannot listen at {url}: Address in use (another program does, or another emad)" in refused(daemon)
+        assert f"cannot listen at {url}: Address in use (another program or another emad uses that address)" in refused(
+            daemon
+        )
         assert daemon.process.returncode == 69
     # The program that had the port is gone: the same daemon starts.
     daemon.start()
@@ -484,7 +490,7 @@ def test_an_address_that_cannot_be_listened_at_ends_the_start_with_the_reason(tm
     (tmp_path / "token").chmod(0o600)
     for address in ("192.0.2.1:7474", "no..name:7474"):
         daemon.configuration.write_text(f"[network]\nlisten=tcp://{address}\ntoken-file={tmp_path}/token\n")
-        assert "this host has no such address, or the name has none" in refused(daemon)
+        assert "this host has no such address, or the name cannot be resolved" in refused(daemon)
 
 def test_a_step_is_opened_as_long_as_somebody_reads_it(plain):
     """Processes of an evaluation read one version, however training goes on: here and from another host."""
@@ -497,9 +503,9 @@ def test_a_step_is_opened_as_long_as_somebody_reads_it(plain):
                 with client.view(trainer.model, step=first.step) as second, client.view(trainer.model) as newest:
                     assert (second.version, second["w"].tolist()) == (first.version, [1.0] * 4)
                     assert newest.step == 2
-            with pytest.raises(emad.Error, match="no version of step 7 came in time.*step 2"):
+            with pytest.raises(emad.Error, match="timed out waiting for step 7.*step 2"):
                 client.view(trainer.model, step=7, timeout=0)
             for step in range(3, 8):
                 trainer.push(step, {"w": np.zeros(4)}, wait=True)
-            with pytest.raises(emad.NoVersionError, match="no version of step 1 of .* is in memory; there is step 7"):
+            with pytest.raises(emad.NoVersionError, match="step 1 of .* is no longer in memory; available steps: 7"):
                 client.view(trainer.model, step=1)

@@ -170,7 +170,7 @@ def test_a_view_of_one_dtype_is_read_in_no_other(client):
             view._library.emad_view_read(view._handle, 0, dtype, buffer, 8)
         assert int.from_bytes(buffer.raw, "little") == 3
         assert view._library.emad_view_read(view._handle, 0, 3, buffer, 8) == -10018
-        assert b"was opened as BF16, and is asked for F16" in view._library.emad_error()
+        assert b"was opened as BF16, and cannot be read as F16" in view._library.emad_error()
 
 
 def test_a_watch_copies_what_is_named(daemon, proxy):
@@ -284,7 +284,7 @@ def test_ranges_of_bytes_are_those_of_the_file(daemon, proxy, tmp_path):
         assert 3000 <= proxy.returned - before < 3500
         for client in (here, there):
             for offset, count in ((size, 1), (0, size + 1), (2**64 - 1, 2)):
-                with pytest.raises(emad.ArgumentError, match=f"the image has {size}"):
+                with pytest.raises(emad.ArgumentError, match=f"the EMA has only {size}"):
                     client.read_image("net", offset=offset, count=count)
             with pytest.raises(emad.NoModelError):
                 client.read_image("nothing", count=0)

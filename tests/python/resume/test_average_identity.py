@@ -55,7 +55,7 @@ def test_a_new_training_does_not_join_the_average_of_yesterday(own_daemon, reach
             assert not trainer.resumed
             assert "lost" in trainer.report
             assert value_of(reached, name) == (step, 1)
-        own_daemon.logged("is of another average than the one that is trained")
+        own_daemon.logged("belongs to another run")
         directory = own_daemon.directory / "state" / "checkpoints"
         assert [path.name for path in directory.iterdir()] == [
             name
@@ -137,7 +137,7 @@ def test_a_training_from_scratch_is_told_whose_average_it_continues(client, name
         trainer.push(40, weights(1), wait=True)
     assert not caplog.records
     with client.trainer(name, weights(1), profiles=HALF) as trainer:
-        assert "from step 40; resume=never starts a new run" in trainer.report
+        assert "found a stored run at step 40" in trainer.report
     assert [record.args for record in caplog.records] == [(name, 40)]
     for choice in ({"start_step": 40}, {"resume": "must"}, {"resume": "never"}):
         client.trainer(name, weights(1), profiles=HALF, **choice).close()

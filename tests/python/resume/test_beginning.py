@@ -177,9 +177,9 @@ def test_a_cell_that_is_run_again_begins_anew(client, name, caplog, gives, seed)
     script.train(1, 8)
     script.end()
     script = Script(client, name, seed=seed, gives=gives)
-    assert "the weights with which training begins decide" in script.ema.report
+    assert "the model's weights belong to" in script.ema.report
     script.train(1, 12)
-    assert script.ema.updates == 12 and "decide" not in script.ema.report
+    assert script.ema.updates == 12 and "resumed only if" not in script.ema.report
     assert same(script.end(), whole(client, name, seed=seed))
     assert f"emactl rollback {name} --run " in said(caplog) or "'" in name
     assert len(caplog.records) == 1
@@ -307,7 +307,7 @@ def test_a_cell_that_is_run_again_with_another_width_begins_anew(client, name, c
         return emad.torch.ModelEMA(model, name=name, client=client, **options), model
 
     with pytest.raises(
-        emad.ManifestError, match="resume=adapt"
+        emad.ManifestError, match='resume="adapt"'
     ):  # without an optimizer this may be a script that reads the average
         wider()
     optimizer = torch.optim.Adam([torch.zeros(1)])
@@ -406,7 +406,7 @@ def test_other_schedules_are_refused_where_the_weights_cannot_tell_whether_the_a
     script.ema.save(tmp_path / "average.safetensors")
     script.end()
     assert run("import", name, tmp_path / "average.safetensors", "--profile", "ema=constant:decay=0.75").returncode == 0
-    with pytest.raises(emad.ProfileError, match="resume=adapt.*resume=never"):
+    with pytest.raises(emad.ProfileError, match='resume="adapt".*resume="never"'):
         Script(client, name)
 
 

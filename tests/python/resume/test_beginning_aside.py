@@ -180,7 +180,7 @@ def test_rollback_aside_exchanges_the_average_and_the_one_set_aside(client, name
     assert bring_back(client, name) == 5
     with pytest.raises(TypeError, match="a step, or aside"):
         client.rollback(name)
-    with pytest.raises(emad.ArgumentError, match="dry run"):
+    with pytest.raises(emad.ArgumentError, match="dry_run"):
         client.rollback(name, aside=True, dry_run=True)
     with pytest.raises(emad.NoVersionError):
         client.rollback(f"{name}/none", aside=True)

@@ -116,7 +116,7 @@ def test_steps_that_are_computed_again_lose_their_snapshots_and_late_scores(scri
     assert script.reference.current.scores
     script.do("resume_from_weights", early)
     assert not script.reference.current.scores
-    script.episode.daemon.said(r"net: moved 4 snapshot= files .* to posthoc-\w+\.old-\d+")
+    script.episode.daemon.said(r"net: moved 4 snapshots .* to posthoc-\w+\.old-\d+")
 
 
 @pytest.mark.parametrize("seed_count", [0, 2])

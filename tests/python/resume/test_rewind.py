@@ -30,7 +30,9 @@ def test_steps_that_are_averaged_already_are_stale_unless_something_is_said(clie
     trained(client, name, 4)
     with client.trainer(name, weights(0), profiles=HALF, start_step=2) as trainer:
         assert trainer.last_step == 4
-        with pytest.warns(RuntimeWarning, match="step 2 .*is behind what is averaged already.*resume='never'.*rewind='back'"):
+        with pytest.warns(
+            RuntimeWarning, match="step 2 .*is ignored, because the EMA is already.*resume='never'.*rewind='back'"
+        ):
             assert trainer.push(2, weights(9), wait=True).outcome == "stale"
         with warnings.catch_warnings(record=True) as repeated:
             warnings.simplefilter("always")
@@ -81,7 +83,7 @@ def test_back_to_a_step_between_two_kept_versions_takes_the_older(client, name):
 
 def test_back_beyond_what_is_kept_says_what_there_is(client, name):
     trained(client, name, 9)
-    with pytest.raises(emad.NoVersionError, match="rewind=continue") as caught:
+    with pytest.raises(emad.NoVersionError, match='rewind="continue"') as caught:
         client.trainer(name, weights(0), profiles=HALF, start_step=2, rewind="back")
     assert "step 8" in str(caught.value)  # the oldest one kept, right before the newest
     assert value_of(client, name) == 1 - 0.5**9

@@ -167,7 +167,7 @@ def test_a_rollback_names_the_steps_that_there_are(alone):
     alone.checkpoint(NAME)
     train(alone, 11, 20)
     alone.checkpoint(NAME)
-    with pytest.raises(emad.NoVersionError, match="on disk is steps 20, 10"):
+    with pytest.raises(emad.NoVersionError, match="on disk: steps 20, 10"):
         alone.rollback(NAME, 9)
     with pytest.raises(emad.NoModelError):
         alone.rollback("none", 9)
@@ -226,7 +226,7 @@ def test_when_all_are_damaged_nothing_has_happened(own, alone):
     alone.checkpoint(NAME)
     before = served(alone)
     flip(next(directory_of(own).glob("*5-*")) / "ema.safetensors")
-    with pytest.raises(emad.NoVersionError, match="on disk is step 20;"):
+    with pytest.raises(emad.NoVersionError, match="on disk: step 20;"):
         alone.rollback(NAME, 12)
     assert served(alone) == before
     assert train(alone, 21, 22) == 20
@@ -295,7 +295,7 @@ def test_a_registration_that_finds_nothing_leaves_the_trainer_before(alone):
     with alone.trainer(NAME, weights(0), profiles=PROFILES, start_step=10) as trainer:
         for step in range(11, 21):
             trainer.push(step, weights(step), wait=True)
-        with emad.Client(alone.url) as other, pytest.raises(emad.NoVersionError, match="on disk is step 10"):
+        with emad.Client(alone.url) as other, pytest.raises(emad.NoVersionError, match="on disk: step 10"):
             other.trainer(NAME, weights(0), profiles=PROFILES, start_step=4, rewind="back")
         assert trainer.push(21, weights(21), wait=True).outcome == "applied"
 
@@ -329,7 +329,7 @@ def test_a_marked_checkpoint_stays(alone, tool):
     assert [row["step"] for row in rows] == [10, 9, 8, 7, 3]
     assert [row["keep"] for row in rows] == [False] * 4 + [True]
     assert alone.rollback(NAME, 6, dry_run=True).step == 3
-    with pytest.raises(emad.NoVersionError, match="no checkpoint of step 4: on disk is steps 10, 9, 8, 7, 3"):
+    with pytest.raises(emad.NoVersionError, match="no checkpoint of step 4; on disk: steps 10, 9, 8, 7, 3"):
         alone.keep_checkpoint(NAME, 4, False)
     shown = tool("checkpoint", NAME, "--unkeep", "--step", "3")
     assert "no longer marked" in shown.stdout

@@ -124,7 +124,7 @@ def test_a_training_hears_once_who_waits_for_its_name(daemon, name, place):
                 ema.update(model)
                 ema.flush()
 
-        with pytest.warns(RuntimeWarning, match=f"'{name}': .* asks for this name") as told:
+        with pytest.warns(RuntimeWarning, match=f"'{name}': .* wants to use this name") as told:
             update()
         assert len(told) == 1
 

@@ -356,7 +356,7 @@ def test_wrong_arguments_are_explained(pair, tmp_path):
             emad.posthoc(files, None, std=0.1, dtype=dtype)
     with pytest.raises(emad.NameError):
         emad.posthoc(files, None, std=0.1, profile="a/b")
-    with pytest.raises(emad.ArgumentError, match="there are no files"):
+    with pytest.raises(emad.ArgumentError, match="no files were given"):
         emad.posthoc([], None, std=0.1)
     with pytest.raises(emad.ArgumentError, match="there are no files"):
         emad.merge([], None)

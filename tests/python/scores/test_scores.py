@@ -195,7 +195,7 @@ def test_raw_weights_and_their_average_are_scored_in_one_version(reached, traine
     ]
     with reached.view(name, "raw", step=2) as raw:
         assert float(raw["w"][0]) == 2
-    with pytest.raises(emad.NoVersionError, match="no version of step 3"):
+    with pytest.raises(emad.NoVersionError, match="step 3 of .* is no longer in memory"):
         reached.view(name, "raw", step=3)
 
 
@@ -214,7 +214,7 @@ def test_several_profiles_are_checked_before_the_first_is_evaluated(reached, tra
     push(trainer, 1)
     with pytest.raises(emad.NoProfileError, match="has no profile 'row'"):
         next(reached.watch(name, ["ema", "row"], score=True))
-    with pytest.raises(ValueError, match="several profiles need score=True"):
+    with pytest.raises(ValueError, match="several profiles needs score=True"):
         reached.watch(name, ["ema", "raw"])
 
 
@@ -236,7 +236,7 @@ def test_a_version_that_has_gone_counts_and_is_told_of(reached, trainer, name):
     with reached.view(name) as view:
         pass
     push(trainer, *range(2, 12))
-    with pytest.warns(RuntimeWarning, match="gone from memory.*score=True"):
+    with pytest.warns(RuntimeWarning, match="no longer in memory.*score=True"):
         view.score(accuracy=0.9)
     assert reached.scores(name)["accuracy"]["best"]["model"] is None
 
@@ -487,16 +487,16 @@ def test_several_scores_cost_a_single_checkpoint(reached, trainer, name):
 
 def test_a_name_that_is_out_of_use_makes_room_for_another(own_daemon, reached, trainer, name):
     push(trainer, 10)
-    with pytest.warns(RuntimeWarning, match="at most 32 names, and 'score32'"):
+    with pytest.warns(RuntimeWarning, match="at most 32 metrics, so 'score32'"):
         score(reached, name, **{f"score{index}": 1 for index in range(34)})
     push(trainer, 19)
     score(reached, name, **{f"score{index}": 1 for index in range(1, 32)})
-    with pytest.warns(RuntimeWarning, match="at most 32 names, and 'more'"):
+    with pytest.warns(RuntimeWarning, match="at most 32 metrics, so 'more'"):
         score(reached, name, more=1)  # score0 may be given once in 10 steps
     push(trainer, 22)
     score(reached, name, more=1)
     assert reached.scores(name).keys() == {*(f"score{index}" for index in range(1, 32)), "more"}
-    own_daemon.logged("the scores of 'score0', which end at step 10, make room for 'more'")
+    own_daemon.logged("the scores of 'score0' (last given at step 10) are dropped to make room for 'more'")
 
 
 def test_removing_the_model_removes_its_best(own_daemon, reached, trainer, name):
@@ -541,7 +541,7 @@ def test_emactl_scores_watches_and_exports(emactl, own_daemon, reached, trainer,
     assert (done.returncode, done.stderr.count("is the best so far")) == (0, 1), done
     seconds = reached.scores(name)["seconds"]
     assert seconds["lower"] and [(row["step"], row["profile"]) for row in seconds["scores"]] == [(2, "raw"), (2, "ema")]
-    assert "one profile at a time" in run(*watched, "--exec", "true").stderr
+    assert "names several profiles" in run(*watched, "--exec", "true").stderr
     push(trainer, 3)
     score(reached, name, "raw", accuracy=0.125)
     best = tmp_path / "best.safetensors"

@@ -118,7 +118,7 @@ def test_the_averaged_module_has_the_buffers_that_the_advice_averages(client, na
 
 
 def test_a_function_of_ones_own_cannot_be_tuned(client, name):
-    with pytest.warns(emad.UsageWarning, match="nothing to tune"):
+    with pytest.warns(emad.UsageWarning, match="posthoc= cannot be used"):
         list(
             train(
                 client,

@@ -240,7 +240,7 @@ def test_a_missing_name_is_not_compared_with_kept_versions(own_daemon, run):
 def test_watching_what_is_not_there_is_refused_at_once(watch, trainer, name):
     code, _, errors = watch("no/such").end()
     assert code == NO_INPUT and "there is no model 'no/such'" in errors
-    assert "--timeout SECONDS this command may be started before the training" in errors
+    assert "has not started yet, pass --timeout SECONDS" in errors
     assert watch(f"{name}:nosuch").end()[0] == NO_INPUT
     code, _, errors = watch(name, "--exec", "true", "--dir", "/nonexistent").end()
     assert code == NO_INPUT and "/nonexistent is not a directory" in errors

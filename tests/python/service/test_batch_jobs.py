@@ -180,7 +180,7 @@ def test_a_name_is_refused_while_its_job_lives_and_free_as_soon_as_that_is_kille
     node.kill(slurm(1))
     assert [row["node"] for row in node.emactl(SHELL, "list")] == [None]
     assert node.train(slurm(3), "net").step == 3
-    assert "silent" not in (node.directory / "job-3/emad.log").read_text()
+    assert "stopped responding" not in (node.directory / "job-3/emad.log").read_text()
 
 
 @long

@@ -297,7 +297,7 @@ def test_with_a_token_nothing_but_life_is_told_without_it(tmp_path):
         assert web.request("/metrics", Authorization=f"Bearer {token}").status == 401
         path.write_text("short")
         process.signal(1)
-        wait_until(lambda: "stays as it was" in process.log())
+        wait_until(lambda: "keeping the previous HTTP token" in process.log())
         process.logged("16 to 256 are allowed")
         assert web.request("/metrics", Authorization=f"Bearer {other}").status == 200
         assert token not in process.log() and other not in process.log()

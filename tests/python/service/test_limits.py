@@ -54,7 +54,7 @@ def test_models_for_which_too_few_files_may_be_open_at_once_are_served_one_after
         for name in NAMES:
             assert client.show(name)["step"] == 1
         # While as many models as fit are in use, whoever asks for another hears why it stays on disk.
-        with pytest.raises(emad.LimitError, match="is on disk.*may open 256 files: raise LimitNOFILE="):
+        with pytest.raises(emad.LimitError, match="is on disk.*may open only 256 files: raise LimitNOFILE="):
             for name in NAMES:
                 client.checkpoint(name)  # a view alone would be served from the file
                 views.enter_context(client.view(name, "ema"))
@@ -87,7 +87,7 @@ def test_segments_that_too_few_open_files_allow_wait_for_more(tmp_path, process)
 def test_the_daemon_raises_its_limit_of_open_files_and_says_what_it_allows(process, emactl):
     process.start(under=("prlimit", "--nofile=64:4096"))
     assert resource.prlimit(process.process.pid, resource.RLIMIT_NOFILE) == (4096, 4096)
-    process.logged("; 4096 open files allow 1504 segments and 512 connections")
+    process.logged("4096 open files allows only 1504 segments and 512 connections")
     shown = subprocess.run(
         [emactl, "status", "--quiet", "--socket", process.url], capture_output=True, text=True, check=True
     ).stdout
@@ -124,7 +124,7 @@ def test_too_many_tensors_are_refused_before_any_is_described(client, name, monk
     monkeypatch.setattr("emad._push.arguments.Source", None)
     with pytest.raises(emad.LimitError) as caught:
         client.trainer(name, dict.fromkeys(map(str, range(count)), WEIGHTS["w"]))
-    assert str(caught.value) == str(from_library.value) == "250001 tensors: a model has at most 250000"
+    assert str(caught.value) == str(from_library.value) == "got 250001 tensors, but a model has at most 250000"
 
 
 @pytest.mark.sweep

@@ -1,8 +1,10 @@
 """What the daemon writes where there is no journal: plain lines, and not the same one for ever."""
 
+import contextlib
 import fcntl
 import os
 import re
+import subprocess
 import time
 
 import numpy as np
@@ -53,3 +55,39 @@ def test_a_log_that_nobody_reads_holds_nothing_up(tmp_path):
     finally:
         daemon.kill()
         os.close(reader)
+
+
+def test_the_log_tells_the_story_of_a_run(own_daemon, emactl):
+    name, weights = "my run", {"w": np.ones(4, np.float32)}
+
+    def train(steps, error=None, **options):
+        with contextlib.suppress(KeyboardInterrupt), client.trainer(name, weights, **options) as trainer:
+            for step in steps:
+                trainer.push(step, weights, wait=True)
+                client.checkpoint(name)
+            if error:
+                raise error
+        return client.history(name)["run"]["id"]
+
+    with emad.Client(own_daemon.url) as client:
+        first = train([1, 2, 3], KeyboardInterrupt)
+        own_daemon.logged("lost its trainer")
+        train([4, 5])
+        second = train([1, 2], resume="never")
+        own_daemon.logged("finished", 2)
+        assert re.findall(r"run (\w+) (started|resumed|lost|finished)\D+(\d+)", own_daemon.log()) == [
+            (first, "started", "0"), (first, "lost", "3"), (first, "resumed", "3"), (first, "finished", "5"),
+            (second, "started", "0"), (second, "finished", "2"),
+        ]  # fmt: skip
+        assert "deleted" not in own_daemon.log()
+        # The printed command works as it is, although the name has a space.
+        command = own_daemon.said(rf"archived as run {first}, and 'emactl (.*)' restores it")[1]
+        subprocess.run(f"{emactl} --socket {own_daemon.url} {command}", shell=True, check=True)
+        own_daemon.logged(f"archiving run {second} to restore run {first}")
+        with client.view(name) as view:
+            view.score(accuracy=0.5)
+        client.rollback(name, 4)
+        own_daemon.logged(f"the steps after 4 are archived as run {first}")
+    assert own_daemon.stop() == 0
+    own_daemon.start()
+    assert own_daemon.said(r"on disk: (\d+) model")[1] == "1"

@@ -56,7 +56,9 @@ def test_a_model_takes_what_it_needs(own: DaemonProcess) -> None:
         emad.Client(own.url) as client,
         client.trainer("net", VALUES, profiles={"ema": "constant:decay=0.5"}) as trainer,
     ):
-        told = re.search(r"; (\d+) MB of weights, (\d+) MB here, and up to (\d+) MB while it is read", trainer.report)
+        told = re.search(
+            r"; (\d+) MB of weights, (\d+) MB in the daemon, and up to (\d+) MB while it is read", trainer.report
+        )
         assert told, trainer.report
         assert [round(int(told[i]) / int(told[1])) for i in (2, 3)] == [3, 5]
         assert times_weights(own, client) == 3

@@ -86,9 +86,9 @@ class Site(BatchNode):
             return
         log = self.runtime / "emad.log"
         until(log.exists)
-        before = log.read_bytes().count(b"read again")
+        before = log.read_bytes().count(b"was reloaded")
         os.kill(self.daemon, 1)
-        until(lambda: log.read_bytes().count(b"read again") > before)
+        until(lambda: log.read_bytes().count(b"was reloaded") > before)
 
     def stop(self):
         assert self.emactl(self.job, "stop")[0]["pid"] == self.daemon

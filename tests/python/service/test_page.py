@@ -191,7 +191,7 @@ def test_a_checkpoint_that_fails_and_a_refusal_are_said(web, served, models, nam
     trouble = re.search(r'<p[^>]*id="trouble"([^>]*)>(.*?)</p>', page)
     assert 'role="alert"' in trouble.group(0) and "hidden" not in trouble.group(1)
     assert f"{name}/first cannot be written to disk: " in trouble.group(2)
-    assert "holds 10 NaN or infinite values" in page.split('id="ranks"', 1)[1].split("</tbody>", 1)[0]
+    assert "NaN or infinity in " in page.split('id="ranks"', 1)[1].split("</tbody>", 1)[0]
 
 
 @pytest.mark.long

@@ -174,7 +174,7 @@ def test_a_job_with_ranks_on_both_sides_has_one_owner(host, tmp_path):
             with as_user(ALICE), client.trainer("job", weights, resume="never") as trainer:
                 trainer.push(1, weights, wait=True)
             assert local.show("job")["owner"] == ALICE
-        with pytest.raises(emad.SystemCallError, match=f"is a model of uid {ALICE}, not of token 'bob'"):
+        with pytest.raises(emad.SystemCallError, match=f"belongs to uid {ALICE}, not to token 'bob'"):
             other.trainer("job", weights, resume="never")
         assert local.show("job")["step"] == 1
 

@@ -132,7 +132,7 @@ def test_one_user_does_not_fill_what_may_wait(start, place):
         bob.send("lease", model="net", lease=lease, min_step=1, timeout_ms=3600000)
     answer = bob.hear()
     assert answer["status"] == BUSY
-    assert f"4 requests of uid {BOB} wait already" in answer["error"] and "waiting-max" in answer["error"]
+    assert f"4 requests of uid {BOB} are waiting already" in answer["error"] and "waiting-max" in answer["error"]
     assert register(User(place, CAROL), "other")["status"] == 0  # it waits for its memory
 
 

@@ -281,7 +281,7 @@ def run(folder, case):
             for other in (0, dist.get_world_size() - 1 - rank):
                 with pytest.raises(emad.Error, match="another rank"):
                     ema.load_state_dict(torch.load(folder / f"ema-{other}.pt"))
-            with pytest.raises(emad.Error, match="one rank's shard|of the state is not among|has no values for"):
+            with pytest.raises(emad.Error, match="one rank's shard|that is not in the model|has no values for"):
                 ema.load_state_dict(without_record(torch.load(folder / "ema-0.pt")))
         do(load)
         for step in range(SAVED + 1, LAST + 1):

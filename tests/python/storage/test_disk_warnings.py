@@ -207,6 +207,6 @@ def test_every_class_warns_once_when_checkpoints_keep_failing_and_once_at_its_cl
                     train(name)
                     with pytest.raises(OSError, match="in the place of a directory"):
                         client.checkpoint(name)
-            assert sum("checkpoints fail" in str(warning.message) for warning in heard) == 1, name
+            assert sum("checkpoints are failing" in str(warning.message) for warning in heard) == 1, name
             emas[name].close()
             assert sum(f"'{name}': the EMA is not on disk" in text for text in told(caplog)) == 1, name

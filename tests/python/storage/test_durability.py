@@ -81,12 +81,15 @@ def test_a_checkpoint_for_a_score_counts_once_somebody_asks_for_it(client):
 
 
 def test_the_log_says_what_was_thinned_and_why(process, client):
+    assert process.stop() == 0
+    process.configuration.write_text("[daemon]\nlog-level=debug\n")
+    process.start()
     with client.trainer("m", weights(0), profiles={"ema": "constant:decay=0,snapshot=1,keep=2"}) as trainer:
         for step in (1, 2, 3):
             trainer.push(step, weights(step), wait=True)
             client.checkpoint("m")
-    process.logged("m: deleted the checkpoint of step 1 (checkpoint-keep=)")
-    process.logged("m/ema: deleted the snapshot= file of step 2 (keep=)")
+    process.logged("debug: m: deleted the checkpoint of step 1 (checkpoint-keep=)")
+    process.logged("m/ema: deleted the snapshot of step 2 (keep=)")
 
 
 def test_the_best_score_of_a_repeated_step_has_its_own_version(client):
@@ -223,7 +226,7 @@ def test_a_late_score_does_not_go_to_the_branch_that_was_restored_meanwhile(clie
         view = next(loop)
     wait_until(lambda: not any(rank["present"] for rank in client.show("m")["ranks"]), "the trainer to be gone")
     client.rollback("m", aside=True)
-    with pytest.warns(emad.EmadWarning, match="not the current run"):
+    with pytest.warns(emad.EmadWarning, match="the current run"):
         view.score(accuracy=1)
     loop.close()
     assert not client.scores("m")

@@ -246,8 +246,8 @@ def test_an_evaluator_is_told_that_training_waits_for_it(tmp_path, run):
         done = run(
             "watch", "net", "-u", 1, "--score", "accuracy=max", "-x", "echo accuracy: 1", url=process.url, cwd=tmp_path
         )
-        assert done.returncode == 0 and "training waits" in done.stderr and "memory-max" in done.stderr
-        with pytest.warns(RuntimeWarning, match="training waits"):
+        assert done.returncode == 0 and "training pauses" in done.stderr and "memory-max" in done.stderr
+        with pytest.warns(RuntimeWarning, match="training pauses"):
             assert [view.step for view in process.client.watch("net", until_step=1, score=True)] == [1]
 
 
@@ -487,7 +487,7 @@ def test_a_reader_waits_for_a_later_step_without_the_run_being_loaded(tmp_path, 
             emad.Client(process.url, timeout=WAIT_SECONDS) as client,
             contextlib.closing(User(tmp_path, os.getuid())) as reader,
         ):
-            with pytest.raises(emad.TimeoutError, match="holds step 1"):
+            with pytest.raises(emad.TimeoutError, match="is at step 1"):
                 client.view("net", min_step=2, timeout=0.05)
             reader.send("lease", model="net", lease=1, min_step=2, timeout_ms=3_600_000)
             assert reader.ask("hello")["status"] == 0

@@ -71,7 +71,7 @@ class Trouble:
 
 
 class Full(Trouble):
-    says, hint = "No space left", "make room"
+    says, hint = "No space left", "free some disk space"
 
     def __init__(self, path):
         super().__init__(path)
@@ -93,7 +93,7 @@ class Full(Trouble):
 
 
 class ReadOnly(Trouble):
-    says, hint = "Read-only file system", "mount it for writing"
+    says, hint = "Read-only file system", "remount it read-write"
 
     def __init__(self, path):
         super().__init__(path)
@@ -114,7 +114,7 @@ class ReadOnly(Trouble):
 
 
 class Unmounted(Trouble):
-    says, hint = "mount it again", "'checkpoints' is gone"
+    says, hint = "mount it again", "'checkpoints' is missing"
 
     def __init__(self, path):
         super().__init__(path)
@@ -172,7 +172,7 @@ def test_the_exit_status_says_whether_the_final_checkpoint_was_written(process, 
         assert served(client)[0] == (5 if is_mended else 3)
 
 
-@pytest.mark.filterwarnings("ignore:.*checkpoints fail")
+@pytest.mark.filterwarnings("ignore:.*checkpoints are failing")
 def test_training_goes_on_while_the_disk_is_away_and_the_checkpoint_is_made_up_for(process, trouble, emactl):
     process.start(trouble.path)
     with emad.Client(process.url) as client:
@@ -350,7 +350,7 @@ def test_a_damaged_one_on_a_read_only_disk_stays_in_its_place_and_is_not_served(
             assert served(client) == expected
             assert client.status()["counters"]["checkpoints_bad"] == 1
             assert newest.exists()
-            process.logged("it stays in its place")
+            process.logged("it could not be quarantined")
             # When the disk can be written again, the next checkpoint is the newest, and the damaged one is out of its way.
             assert mount("-o", "remount,rw", str(path))
             push(client, 2, 2)
@@ -402,7 +402,9 @@ def test_averages_that_are_mounted_after_the_start_go_on_where_they_were(tmp_pat
         process.start(absence.path)
         with emad.Client(process.url) as client:
             if isinstance(absence, Locked):
-                with pytest.raises(emad.BusyError, match=f"'{NAME}' may be on disk.*another emad"):
+                with pytest.raises(
+                    emad.BusyError, match=f"cannot check whether model '{NAME}' is on disk.*another emad"
+                ):
                     push(client, 4, 4)
             absence.end()
             push(client, 4, 4)
@@ -418,7 +420,7 @@ def test_what_is_mounted_over_a_beginning_stays_and_can_be_gone_on_from(tmp_path
     request.param = Unmounted
     absence = made_of(request, tmp_path)
     process = DaemonProcess(tmp_path, f"[daemon]\nsegments-dir={tmp_path}/segments\n" if written else "")
-    undecided = "another average of step 3.*mounted late.*emactl remove"
+    undecided = "another run .step 3.*mounted late.*emactl remove"
     archived = "constant:decay=0.5,snapshot=1"
     try:
         process.start(absence.path)
@@ -478,8 +480,8 @@ def test_a_file_system_that_refuses_to_lock_and_synchronise_gets_checkpoints(tmp
             assert client.status()["counters"]["checkpoints_failed"] == 0
             expected = served(client)
         assert process.stop() == 0
-        told = [line for line in process.log().splitlines() if "checkpoints are written all the same" in line]
-        assert len(told) == 1 and "cannot synchronise" in told[0] and "cannot lock" in told[0]
+        told = [line for line in process.log().splitlines() if "checkpoints are still written" in line]
+        assert len(told) == 1 and "cannot synchronise" in told[0] and "does not support locks" in told[0]
         process.start()
         with emad.Client(process.url) as client:
             assert served(client) == expected

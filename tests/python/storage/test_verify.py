@@ -87,9 +87,9 @@ def test_a_model_and_a_checkpoint_are_verified_by_themselves(state, verify):
 DAMAGES = {
     "a bit of an average": (lambda path: flip(path / "slow.safetensors", -5), "slow.safetensors: its checksum is"),
     "a bit of a header": (lambda path: flip(path / "ema.safetensors", 20), "ema.safetensors: its checksum is"),
-    "a bit of the manifest": (lambda path: flip(path / "manifest.json", 60), "manifest.json is cut off or damaged"),
+    "a bit of the manifest": (lambda path: flip(path / "manifest.json", 60), "manifest.json is truncated or damaged"),
     "a cut file": (lambda path: os.truncate(path / "ema.safetensors", 9000), "bytes, the manifest says"),
-    "a cut manifest": (lambda path: os.truncate(path / "manifest.json", 100), "manifest.json is cut off or damaged"),
+    "a cut manifest": (lambda path: os.truncate(path / "manifest.json", 100), "manifest.json is truncated or damaged"),
     "a missing file": (lambda path: (path / "ema.safetensors").unlink(), "ema.safetensors: it is missing"),
     "a missing manifest": (lambda path: (path / "manifest.json").unlink(), "manifest.json"),
 }

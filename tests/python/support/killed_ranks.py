@@ -86,7 +86,7 @@ def train(folder: Folder, start: int, rank: int, world: int, layout: str, before
     try:
         ema = emad.torch.ModelEMA(model, optimizer=optimizer, **options)
     except emad.Error as error:  # of all ranks
-        if "rewind=continue" not in str(error):
+        if 'rewind="continue"' not in str(error):
             raise
         # The average has gone on too far, or the one with other ranks has taken over its newest version alone.
         options = {key: value for key, value in options.items() if key not in ("updates", "rewind")}

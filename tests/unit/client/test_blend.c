@@ -202,7 +202,7 @@ START_TEST(a_file_that_changes_under_the_sum_is_refused)
 	snapshot_write("other", .05, 3, 5);
 	/* The function for progress, which spoils a file here, is first called when all headers but no tensors are read. */
 	ck_assert_int_eq(blend_write(&blend, path_of("out"), NULL, &reason), STATUS_ECORRUPT);
-	ck_assert_msg(strstr(reason.text, _i < 2 ? "changed while it was read" : "cut short"), "%s", reason.text);
+	ck_assert_msg(strstr(reason.text, _i < 2 ? "changed while it was read" : "truncated"), "%s", reason.text);
 	ck_assert_int_eq(access(path_of("out"), F_OK), -1);
 	ck_assert_uint_eq(directory_count(), _i == 0 ? 2 : 3);
 }

@@ -152,9 +152,9 @@ START_TEST(memory_that_is_promised_must_be_there)
 	facts.memory_available_bytes = UINT64_C(6) << 30;
 	ck_assert_int_eq(finding("memory")->verdict, DOCTOR_OK);
 	facts.memory_total_bytes = UINT64_C(4) << 30;
-	complains("memory", DOCTOR_FAIL, "the host has 4.00 GiB", "memory-max=3276M");
+	complains("memory", DOCTOR_FAIL, "the host has only 4.00 GiB", "memory-max=3276M");
 	facts.is_own = true;
-	complains("memory", DOCTOR_FAIL, "the host has 4.00 GiB", "in ~/.config/emad/emad.conf, then: emactl stop");
+	complains("memory", DOCTOR_FAIL, "the host has only 4.00 GiB", "in ~/.config/emad/emad.conf, then: emactl stop");
 }
 END_TEST
 
@@ -174,11 +174,11 @@ END_TEST
 START_TEST(open_files_may_run_out)
 {
 	facts.file_count_max = 1024;
-	complains("open files", DOCTOR_WARN, "has 40 of 1024", "LimitNOFILE=65536");
+	complains("open files", DOCTOR_WARN, "has 40 open, and its limit is 1024", "LimitNOFILE=65536");
 	facts.file_count = 1000;
-	complains("open files", DOCTOR_FAIL, "has 1000 of 1024", "LimitNOFILE=65536");
+	complains("open files", DOCTOR_FAIL, "has 1000 open, and its limit is 1024", "LimitNOFILE=65536");
 	facts.is_own = true;
-	complains("open files", DOCTOR_FAIL, "has 1000 of 1024", "alice hard nofile 65536");
+	complains("open files", DOCTOR_FAIL, "has 1000 open, and its limit is 1024", "alice hard nofile 65536");
 	facts.file_count = DOCTOR_UNKNOWN;
 	facts.file_count_max = 65536;
 	ck_assert_int_eq(finding("open files")->verdict, DOCTOR_OK);
@@ -188,13 +188,13 @@ END_TEST
 START_TEST(the_state_directory_needs_room_and_the_right_owner)
 {
 	facts.state_bytes_free = UINT64_C(1) << 30;
-	complains("state directory", DOCTOR_WARN, "1.00 GiB are free in /var/lib/emad, and 2.00 GiB should be",
+	complains("state directory", DOCTOR_WARN, "1.00 GiB are free in /var/lib/emad; at least 2.00 GiB",
 	          "state-dir=");
 	facts.state_uid = 0;
 	complains("state directory", DOCTOR_FAIL, "belongs to uid 0, and the daemon runs as uid 995",
 	          "sudo chown -R 995: /var/lib/emad");
 	facts.state_bytes_free = DOCTOR_UNKNOWN;
-	complains("state directory", DOCTOR_WARN, "cannot be seen by alice", "sudo emactl doctor");
+	complains("state directory", DOCTOR_WARN, "is not accessible to user alice", "sudo emactl doctor");
 }
 END_TEST
 
@@ -203,11 +203,11 @@ START_TEST(the_kernel_the_clock_and_the_library_are_looked_at)
 	strcpy(facts.huge_pages, "never");
 	ck_assert_int_eq(finding("huge pages")->verdict, DOCTOR_OK);
 	facts.collapse_error = EINVAL;
-	complains("huge pages", DOCTOR_WARN, "shmem_enabled is never, and MADV_COLLAPSE fails (Invalid argument)",
+	complains("huge pages", DOCTOR_WARN, "never; MADV_COLLAPSE: Invalid argument",
 	          "echo advise");
 	facts.collapse_error = 0;
 	facts.seal_error = EPERM;
-	complains("kernel", DOCTOR_FAIL, "no memory that can be sealed: Operation not permitted", "seccomp");
+	complains("kernel", DOCTOR_FAIL, "cannot create sealed shared memory", "seccomp");
 	facts.seal_error = 0;
 	facts.is_clock_synchronised = false;
 	complains("clock", DOCTOR_WARN, "not synchronised", "timedatectl set-ntp true");
@@ -280,7 +280,7 @@ START_TEST(a_token_is_not_for_everybody)
 	facts.tokens.error = ENOENT;
 	complains("tokens", DOCTOR_FAIL, "token-file=/etc/emad/tokens: No such file", "/dev/stdin /etc/emad/tokens");
 	facts.tokens.error = EACCES;
-	complains("tokens", DOCTOR_WARN, "cannot be seen by alice", "sudo emactl doctor");
+	complains("tokens", DOCTOR_WARN, "is not accessible to user alice", "sudo emactl doctor");
 	strcpy(facts.tokens.path, "tokens");
 	ck_assert_int_eq(finding("tokens")->verdict, DOCTOR_OK);
 }
@@ -290,7 +290,7 @@ START_TEST(a_token_that_is_no_user_is_told_how_to_become_one)
 {
 	ck_assert_ptr_null(finding("token owners"));
 	strcpy(facts.token_owner, "trainer");
-	ck_assert_ptr_nonnull(strstr(finding("token owners")->text, "needs user=USER at the end of its line in token-file="));
+	ck_assert_ptr_nonnull(strstr(finding("token owners")->text, ", add user=USER to the token's line in token-file="));
 }
 END_TEST
 
@@ -312,7 +312,7 @@ END_TEST
 START_TEST(wrong_settings_are_said_before_a_start_fails)
 {
 	facts.are_settings_wrong = true;
-	complains("settings", DOCTOR_FAIL, "would not start", "emad --check-config");
+	complains("settings", DOCTOR_FAIL, "would fail to start", "emad --check-config");
 	facts.are_settings_wrong = false;
 	strcpy(facts.settings_doubt, "/etc/emad/emad.conf:3: 'bbo' was taken as a comment");
 	complains("settings", DOCTOR_WARN, "emad.conf:3: 'bbo'", "emad --check-config");

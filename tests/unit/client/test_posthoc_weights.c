@@ -385,14 +385,14 @@ static const struct {
 	const char *sentence;
 } bad_points[] = {
 	{0, {{5, 10}}, {5, 10}, STATUS_EARGUMENT, "at least 1"},
-	{1, {{5, 10}}, {5, 0}, STATUS_EARGUMENT, "the requested EMA is of step 0"},
-	{1, {{5, 0}}, {5, 10}, STATUS_EARGUMENT, "snapshot 1 is of step 0"},
+	{1, {{5, 10}}, {5, 0}, STATUS_EARGUMENT, "the requested EMA is from step 0"},
+	{1, {{5, 0}}, {5, 10}, STATUS_EARGUMENT, "snapshot 1 is from step 0"},
 	{2, {{5, 10}, {-1, 10}}, {5, 10}, STATUS_EARGUMENT,
 	 "snapshot 2 has the exponent -1; it must be from 0 to 1000000"},
 	{1, {{5, 10}}, {1e6 + 1, 10}, STATUS_EARGUMENT, "from 0 to 1000000"},
 	{1, {{5, 10}}, {(double)NAN, 10}, STATUS_EARGUMENT, "the requested EMA has the exponent"},
 	{2, {{5, 10}, {6, 20}}, {5, 9}, STATUS_EARGUMENT, "step 9 was requested, but the oldest snapshot is of step 10"},
-	{2, {{5, 10}, {5, 10}}, {5, 20}, STATUS_EARGUMENT, "snapshots 1 and 2 are both of exponent 5 and step 10"},
+	{2, {{5, 10}, {5, 10}}, {5, 20}, STATUS_EARGUMENT, "snapshots 1 and 2 both have exponent 5 and step 10"},
 	{POSTHOC_COUNT_MAX + 1, {{5, 10}}, {5, 10}, STATUS_ELIMIT, "16385 snapshots, at most 16384"},
 };
 

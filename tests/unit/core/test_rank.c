@@ -215,7 +215,7 @@ START_TEST(another_epoch_or_client_is_fenced)
 
 	for (size_t i = 0; i < sizeof others / sizeof others[0]; i++) {
 		ck_assert_int_eq(rank_push(&record, STAGES, NULL, &others[i], &answer, &reason), STATUS_EFENCED);
-		ck_assert_msg(strstr(reason.text, "registration 3 of another trainer") != NULL, "%s", reason.text);
+		ck_assert_msg(strstr(reason.text, "registration 3) with the same name and rank") != NULL, "%s", reason.text);
 	}
 	ck_assert_mem_eq(&record, &before, sizeof record);
 	ck_assert_uint_eq(answer.step, 99);
@@ -253,10 +253,10 @@ START_TEST(a_stage_that_is_not_free_or_not_there_is_refused)
 	push(&record, 2, 10, 1);
 	before = record;
 	ck_assert_int_eq(rank_push(&record, STAGES, NULL, &request, &answer, &reason), STATUS_EARGUMENT);
-	ck_assert_str_eq(reason.text, "stage 1 still holds step 10: ask for a free one with reserve");
+	ck_assert_str_eq(reason.text, "staging buffer 1 still holds step 10: request a free one with 'reserve'");
 	request.stage = STAGES;
 	ck_assert_int_eq(rank_push(&record, STAGES, NULL, &request, &answer, &reason), STATUS_EARGUMENT);
-	ck_assert_str_eq(reason.text, "stage 3 is not there: this rank has 3");
+	ck_assert_str_eq(reason.text, "staging buffer 3 does not exist: this rank has 3");
 	request.stage = UINT64_MAX;
 	ck_assert_int_eq(rank_push(&record, STAGES, NULL, &request, &answer, NULL), STATUS_EARGUMENT);
 	ck_assert_mem_eq(&record, &before, sizeof record);

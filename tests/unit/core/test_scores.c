@@ -93,7 +93,7 @@ START_TEST(a_score_name_in_use_makes_room_for_no_other)
 	put(19, name, 1);
 	more.step = 20;
 	ck_assert_int_eq(scores_put(scores, &more, &changed, &reason), 0);
-	ck_assert_msg(strstr(reason.text, "'score5', which end at step 9"), "%s", reason.text);
+	ck_assert_msg(strstr(reason.text, "'score5' (last given at step 9"), "%s", reason.text);
 	ck_assert(!scores_best(scores, "score5", &best) && scores_best(scores, "score4", &best));
 }
 END_TEST

@@ -42,8 +42,8 @@ START_TEST(one_user_takes_half_and_leaves_something_for_everybody)
 	struct share greedy = share_of(1, ""), again = share_of(1, ""), other = share_of(2, ""), more[50];
 
 	ck_assert_uint_eq(take_all(&greedy), MAX / 2);
-	ck_assert_str_eq(reason.text, "500 requests of uid 1 wait already, and one user may have no more than are left for all "
-	                              "others, of 1000 (waiting-max): try again later");
+	ck_assert_str_eq(reason.text, "the daemon is busy: 500 requests of uid 1 are waiting already, which is one user's share of the "
+	                              "limit of 1000 (waiting-max): try again later");
 	/* A further connection gives a user no further share. */
 	ck_assert_uint_eq(take_all(&again), 0);
 	ck_assert_uint_eq(take_all(&other), MAX / 4);
@@ -75,7 +75,7 @@ START_TEST(the_network_leaves_a_quarter_to_this_host)
 	}
 	ck_assert_uint_eq(peers[0].held[SHARE_WAITS], MAX / 2);
 	ck_assert_uint_eq(shares.held[SHARE_WAITS], MAX - MAX / 4);
-	ck_assert_str_eq(reason.text, "750 requests wait already, and 750 (three quarters, for other hosts, of waiting-max) may: try "
+	ck_assert_str_eq(reason.text, "the daemon is busy: 750 requests are waiting already, and the limit is 750 (for remote clients, three quarters of waiting-max): try "
 	                              "again later");
 	ck_assert_uint_eq(take_all(&local), MAX / 8);
 	for (int i = 0; i < 30; i++)
@@ -91,7 +91,7 @@ START_TEST(who_may_do_everything_may_take_all)
 
 	ck_assert_int_eq(share_begin(&root, &shares, &peer), 0);
 	ck_assert_uint_eq(take_all(&root), MAX);
-	ck_assert_str_eq(reason.text, "1000 requests wait already, and 1000 (waiting-max) may: try again later");
+	ck_assert_str_eq(reason.text, "the daemon is busy: 1000 requests are waiting already, and the limit is 1000 (waiting-max): try again later");
 	share_end(&root);
 }
 END_TEST
@@ -103,7 +103,7 @@ START_TEST(the_first_of_a_user_gets_what_is_there)
 	/* The first user, here from another host, gets all. When he gives half of it back, the second gets that. */
 	ck_assert_int_eq(share_take(&first, SHARE_BODY_BYTES, MAX, MAX, &reason), 0);
 	ck_assert_int_eq(share_take(&second, SHARE_BODY_BYTES, 10, MAX, &reason), STATUS_EBUSY);
-	ck_assert_ptr_nonnull(strstr(reason.text, "(receiving-max) may, 10 more do not fit"));
+	ck_assert_ptr_nonnull(strstr(reason.text, "(receiving-max), 10 more do not fit"));
 	share_give(&first, SHARE_BODY_BYTES, MAX / 2);
 	ck_assert_int_eq(share_take(&second, SHARE_BODY_BYTES, MAX / 2, MAX, &reason), 0);
 	share_end(&first);
@@ -123,7 +123,7 @@ START_TEST(what_is_held_goes_along_with_a_name)
 	ck_assert_uint_eq(peer.held[SHARE_WAITS], MAX / 2);
 	ck_assert_uint_eq(take_all(&stranger), MAX / 4);
 	ck_assert_uint_eq(take_all(&peer), 0);
-	ck_assert_ptr_nonnull(strstr(reason.text, "750 requests wait already"));
+	ck_assert_ptr_nonnull(strstr(reason.text, "750 requests are waiting already"));
 	failing_heap_arm(1, true);
 	error = share_move(&peer, &(struct peer){ .uid = 7 });
 	failing_heap_disarm();

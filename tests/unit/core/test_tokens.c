@@ -69,7 +69,7 @@ START_TEST(characters_that_cannot_be_seen_belong_to_the_token_and_are_told)
 		snprintf(line, sizeof line, "# all\na %s read", secrets[i]);
 		ck_assert_msg(tokens_parse(line, user_find, &tokens, &reason) == 0, "%s", reason.text);
 		ck_assert_ptr_nonnull(tokens_match(&tokens, text_of(secrets[i])));
-		ck_assert_int_eq(strstr(tokens.doubt.text, "line 2: the token of 'a' has a character that cannot be seen") != NULL, i < 2);
+		ck_assert_int_eq(strstr(tokens.doubt.text, "line 2: the token of 'a' contains an invisible character: remove it") != NULL, i < 2);
 	}
 }
 END_TEST
@@ -84,7 +84,7 @@ START_TEST(a_place_for_a_token_is_told)
 	for (size_t i = 0; i < sizeof secrets / sizeof secrets[0]; i++) {
 		snprintf(line, sizeof line, "a %s read", secrets[i]);
 		ck_assert_msg(tokens_parse(line, user_find, &tokens, &reason) == 0, "%s", reason.text);
-		ck_assert_int_eq(strstr(tokens.doubt.text, "line 1: the token of 'a' seems to be a place for one") != NULL, i < 4);
+		ck_assert_int_eq(strstr(tokens.doubt.text, "line 1: the token of 'a' looks like a placeholder") != NULL, i < 4);
 	}
 }
 END_TEST
@@ -136,8 +136,8 @@ START_TEST(what_is_wrong_is_named_with_its_line_and_without_the_token)
 		{ "a " LONG " read user=12x", "no such user" },
 		{ "a " LONG " open", "class of 'a' is 'open'" },
 		{ "a 0123456789abcde read", "has 15 bytes" },
-		{ "a " LONG " read\na " LONG "x read", "line 2: the name 'a' is there twice" },
-		{ "a " LONG " read\n\nb " LONG " read", "line 3: 'b' has the token of 'a': give each its own" },
+		{ "a " LONG " read\na " LONG "x read", "line 2: the name 'a' is used twice" },
+		{ "a " LONG " read\n\nb " LONG " read", "line 3: 'b' has the same token as 'a': give each its own" },
 		{ "abcdefghijklmnopqrstuvwxyzabcdefg " LONG " read", "more than 32 bytes" },
 	};
 	struct reason reason;

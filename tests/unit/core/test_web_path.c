@@ -60,7 +60,7 @@ static const struct {
 } bad[] = {
 	{ "", -ENOENT, "there is nothing at ''" },
 	{ "metrics", -ENOENT, "nothing" },
-	{ "/metrics/", -ENOENT, "there are: /, /metrics" },
+	{ "/metrics/", -ENOENT, "valid paths are /, /metrics" },
 	{ "/v1", -ENOENT, "nothing" },
 	{ "/v1/models/", -ENOENT, "/v1/models/MODEL" },
 	{ "//", -ENOENT, "nothing" },
@@ -91,12 +91,12 @@ START_TEST(names_are_bounded_and_may_hold_anything)
 	ck_assert_int_eq(web_path_parse(text, &path, &reason), 0);
 	strcat(text, "a");
 	ck_assert_int_eq(web_path_parse(text, &path, &reason), STATUS_ENAME);
-	ck_assert_msg(strstr(reason.text, "at most 200 bytes") != NULL, "%s", reason.text);
+	ck_assert_msg(strstr(reason.text, "longer than 200 bytes") != NULL, "%s", reason.text);
 	strcpy(text, "/v1/models/a/");
 	memset(text + strlen(text), 'b', PROFILE_NAME_BYTES_MAX + 1);
 	strcat(text, ".safetensors");
 	ck_assert_int_eq(web_path_parse(text, &path, &reason), STATUS_ENAME);
-	ck_assert_msg(strstr(reason.text, "at most 64 bytes") != NULL, "%s", reason.text);
+	ck_assert_msg(strstr(reason.text, "longer than 64 bytes") != NULL, "%s", reason.text);
 	for (int byte = 0; byte < 256; byte++) {
 		snprintf(text, sizeof text, "/v1/models/%%%02x", (unsigned int)byte);
 		ck_assert_int_eq(web_path_parse(text, &path, &reason), 0);

@@ -143,48 +143,48 @@ static const struct {
 	{ "[model a]\nslot=3\n", 2, "the nearest is 'slots' in [model PATTERN]" },
 	{ "[daemon]\nslots=3\n", 2, "[daemon] slots is not a key; the nearest is 'slots' in [limits]" },
 	{ "[limits]\nprofiles=ema=swa\n", 2, "the nearest is 'profiles' in [model PATTERN]" },
-	{ "slots=3\n", 1, "slots stands before the first [section]; the nearest key is 'slots' in [limits]" },
+	{ "slots=3\n", 1, "slots comes before the first [section]; the nearest key is 'slots' in [limits]" },
 	{ "[limit]\nslots=1\n", 1, "[limit] is not a section; the nearest is [limits]" },
 	{ "[models *]\nslots=1\n", 1, "the nearest is [model PATTERN]" },
 	{ "[model]\nslots=3\n", 1, "[model] lacks a pattern: write [model PATTERN]" },
 	{ "[model ]\nslots=3\n", 1, "lacks a pattern" },
-	{ "[]\nslots=3\n", 1, "neither [section] nor key=value" },
-	{ "[limits]\nslots=3\n[daemon]\n[limits]\nstages=1\n", 4, "[limits] comes for the second time, the first is in line 1" },
-	{ "[model a*]\n[model b*]\n[model a*]\n", 3, "[model a*] comes for the second time, the first is in line 1" },
-	{ "[limits]\nslots=3\nstages=1\nslots=3\n", 4, "[limits] slots comes for the second time, the first is in line 2" },
+	{ "[]\nslots=3\n", 1, "expected [section] or key=value" },
+	{ "[limits]\nslots=3\n[daemon]\n[limits]\nstages=1\n", 4, "duplicate section [limits], first seen in line 1" },
+	{ "[model a*]\n[model b*]\n[model a*]\n", 3, "duplicate section [model a*], first seen in line 1" },
+	{ "[limits]\nslots=3\nstages=1\nslots=3\n", 4, "duplicate key [limits] slots, first seen in line 2" },
 	/* Values. */
 	{ "[limits]\nslots=\n", 2, "[limits] slots=: expected a whole number" },
-	{ "[limits]\nslots=17\n", 2, "[limits] slots=17 is outside 2 to 16" },
+	{ "[limits]\nslots=17\n", 2, "[limits] slots=17 is outside the range 2 to 16" },
 	{ "[limits]\nmemory-max=5X\n", 2, "memory-max=5X: expected a size such as 512M" },
 	{ "[access]\nread-users=somebody\n", 2, "[access] read-users: there is no user 'somebody'" },
 	{ "[access]\nread-users=1\n  2\n  somebody\n", 4, "there is no user 'somebody'" },
 	{ "[model *]\nprofiles=ema=swa\n ema=swa\n", 3, "two profiles have the name 'ema'" },
 	{ "[limits]\nslots=3\n  4\n", 3, "slots is not a list" },
-	{ "[limits]\nslots=3\n  and 4\n", 3, "an indented line continues the key before it" },
+	{ "[limits]\nslots=3\n  and 4\n", 3, "an indented line continues the previous key" },
 	/* Form. */
-	{ "[limits]\nslots\n", 2, "neither [section] nor key=value" },
-	{ "[limits]\nslots ; = 3\n", 2, "neither [section] nor key=value" },
-	{ "[limits\nslots=3\n", 1, "neither [section] nor key=value" },
-	{ "[limits] slots\nslots=3\n", 1, "neither [section] nor key=value" },
+	{ "[limits]\nslots\n", 2, "expected [section] or key=value" },
+	{ "[limits]\nslots ; = 3\n", 2, "expected [section] or key=value" },
+	{ "[limits\nslots=3\n", 1, "expected [section] or key=value" },
+	{ "[limits] slots\nslots=3\n", 1, "expected [section] or key=value" },
 	/* Meant to be one name, or several? */
-	{ "[model a,b]\nslots=3\n", 1, "[model a,b] may be one name or several" },
-	{ "[model my run]\nslots=3\n", 1, "may be one name or several" },
-	{ "[model \"a]\nslots=3\n", 1, "a quote too many" },
-	{ "[model caf\xe9]\nslots=3\n", 1, "is not in UTF-8" },
-	{ "[model a, b,]\nslots=3\n", 1, "[model a, b,] may be one name or several" },
+	{ "[model a,b]\nslots=3\n", 1, "[model a,b] is ambiguous" },
+	{ "[model my run]\nslots=3\n", 1, "is ambiguous" },
+	{ "[model \"a]\nslots=3\n", 1, "an unmatched quote" },
+	{ "[model caf\xe9]\nslots=3\n", 1, "is not valid UTF-8" },
+	{ "[model a, b,]\nslots=3\n", 1, "[model a, b,] is ambiguous" },
 	/* Meant otherwise than it would be taken. */
-	{ "[model a|b]\nslots=3\n", 1, "[model a|b] has a character that no model's name has: separate several patterns by ', '" },
-	{ "[model run[^0-9]]\nslots=3\n", 1, "write [!a-z] for others than a-z" },
+	{ "[model a|b]\nslots=3\n", 1, "[model a|b] has a character that is not allowed in model names: separate patterns with ', '" },
+	{ "[model run[^0-9]]\nslots=3\n", 1, "negate a set as [!a-z]" },
 	{ "[daemon]\nstate-dir=/srv/ema;\n", 2, "state-dir=/srv/ema;: expected an absolute path" },
 	{ "[network]\ntls-key=/etc/emad/key.pem,\n", 2, "an absolute path or the name of a credential" },
-	{ "[checkpoint]\ncheckpoint-updates=1.000\n", 2, "(it may be meant as thousands: write it without a point)" },
+	{ "[checkpoint]\ncheckpoint-updates=1.000\n", 2, "(if the '.' is a thousands separator, remove it)" },
 	/* A rule with a mistake is no comment. */
 	{ "[model a]\nprofiles=ema=yolo ;cpy=*.bias\n", 2, "action 'cpy' is unknown" },
 	{ "[model a]\nprofiles=ema=yolo ; cpoy=*.bias\n", 2, "action 'cpoy' is unknown" },
 	{ "[model a]\nprofiles=ema=yolo ; Freze=*.bias\n", 2, "action 'Freze' is unknown" },
 	{ "[model a]\nguards=nonfinite=refuse ; loss=10\n", 2, "guard 'loss' is unknown" },
 	/* Comments that may be items of the list. */
-	{ "[access]\nread-users=5 ; 6\n", 2, "[access] read-users: '6' after the ';' is a comment or belongs to the list: write '#'" },
+	{ "[access]\nread-users=5 ; 6\n", 2, "[access] read-users: '6' after the ';' could be a comment or a part of the list: write '#'" },
 	{ "[access]\n  push-users=5\n  read-users=5\n     6 ;7, 8\n", 4, "'7, 8' after the ';'" },
 	{ "[access]\nread-groups= ; 7 # both\n", 2, "'7' after the ';'" },
 	{ "[network]\nlisten=tcp://127.0.0.1:1 ; tcp://127.0.0.1:2\n", 2, "after the ';'" },
@@ -237,7 +237,7 @@ static const struct {
 	{ "[model a]\nguards=nonfinite=refuse ; loss_max 10\n", 2, "[model] guards: 'loss_max 10' after the ';'" },
 	/* Paths as a shell, a unit and a browser have them. */
 	{ "[daemon]\nstate-dir=/home/${USER}/ema\n", 2, "[daemon] state-dir=/home/${USER}/ema: '$' was taken as a character of the path: "
-	  "if it is one, put the path in quotes in a settings file" },
+	  "if that is intended, quote the path in the configuration file" },
 	{ "[daemon]\nstate-dir=/var/lib/ema/%i\n", 2, "'%' was taken" },
 	{ "[daemon]\nstate-dir=/srv/my\\ disk\n", 2, "'\\' was taken" },
 	{ "[daemon]\nstate-dir=/srv/\"my disk\"/ema\n", 2, "'\"' was taken" },
@@ -255,8 +255,8 @@ static const struct {
 	{ "[daemon]\nstate-dir=/srv/ema:ro\n", 2, "':' was taken" },
 	{ "[daemon]\nstate-dir=/srv/ema:rw,Z\n", 2, "':' was taken" },
 	/* A comment that may be the end of the path. */
-	{ "[daemon]\nstate-dir=/srv/ema #1\n", 2, "[daemon] state-dir: '#1' was taken as a comment: put the path in quotes if this is "
-	"part of it, or else a space after the '#'" },
+	{ "[daemon]\nstate-dir=/srv/ema #1\n", 2, "[daemon] state-dir: '#1' was taken as a comment: if it is "
+	"part of the path, quote the path; otherwise put a space after the '#'" },
 	{ "[daemon]\nstate-dir=/srv/run ;2/ema\n", 2, "';2/ema' was taken as a comment" },
 	{ "[network]\ntls-key=my key #2\n", 2, "[network] tls-key: '#2' was taken as a comment" },
 	/* Two keys in one line, and a rule that looks like a comment. */
@@ -266,30 +266,30 @@ static const struct {
 	{ "[limits]\nslots=4 ; stages = 1\n", 2, "[limits] slots: 'stages = 1' after the ';'" },
 	{ "[model a]\nprofiles=ema=yolo\n  ;copy=*.bias\n", 3, "[model] profiles: ';copy=*.bias' was taken as a comment" },
 	/* Several values. */
-	{ "[model a]\nguards=loss_max=10,loss_max=20\n", 2, "[model] guards: loss_max has several values, and the last one alone counts" },
+	{ "[model a]\nguards=loss_max=10,loss_max=20\n", 2, "[model] guards: loss_max has several values, and only the last one is used" },
 	{ "[model a]\nprofiles=ema=yolo\n  slow=yolo;copy=*.bias;drop=*.bias\n  swa=swa\n", 3, "[model] profiles: slow: rule 2 (*.bias) is never" },
-	{ "[model a]\nprofiles=\"ema=yolo:decay=0.9 , tau=2.000\"\n", 2, "[model] profiles: ema: the point in 2.000" },
-	{ "[model a]\nprofiles=ema=yolo;copy=^layer.*$\n", 2, "[model] profiles: ema: rule 1 (^layer.*$): '^' was taken as a letter" },
+	{ "[model a]\nprofiles=\"ema=yolo:decay=0.9 , tau=2.000\"\n", 2, "[model] profiles: ema: the '.' in 2.000" },
+	{ "[model a]\nprofiles=ema=yolo;copy=^layer.*$\n", 2, "[model] profiles: ema: rule 1 (^layer.*$): '^' is matched literally" },
 	/* A list of which the first line was taken out of force, and the rest was not. */
-	{ "[access]\nread-users=5\n#push-users=6\n  7\n", 4, "[access] read-users continues after a commented-out push-users=" },
+	{ "[access]\nread-users=5\n#push-users=6\n  7\n", 4, "continues read-users, but follows a commented-out push-users=" },
 	/* Numbers without a unit, and those that another program has made of an octal one. */
 	{ "[checkpoint]\ncheckpoint-bandwidth=200\n", 2, "checkpoint-bandwidth=200 is in bytes: write 200M" },
 	{ "[checkpoint]\ncheckpoint-bandwidth=200Mb\n", 2, "checkpoint-bandwidth=200Mb is in bytes: write 200M, or 25M if bits are meant" },
 	{ "[limits]\nmemory-max-per-user=25\n", 2, "memory-max-per-user=25 is in bytes" },
-	{ "[limits]\nmemory-max=16.000M\n", 2, "the point was not taken for one between thousands" },
-	{ "[limits]\nmemory-max=16.384M\n", 2, "the point was not taken for one between thousands" },
-	{ "[checkpoint]\ncheckpoint-interval=1.800\n", 2, "the point was not taken for one between thousands" },
+	{ "[limits]\nmemory-max=16.000M\n", 2, "'.' was read as a decimal point; if it is a thousands" },
+	{ "[limits]\nmemory-max=16.384M\n", 2, "'.' was read as a decimal point; if it is a thousands" },
+	{ "[checkpoint]\ncheckpoint-interval=1.800\n", 2, "'.' was read as a decimal point; if it is a thousands" },
 	{ "[limits]\nlease-min=30000\n", 2, "lease-min=30000 is in seconds: write 30000ms for milliseconds, or 30000s" },
 	{ "[access]\nsocket-mode=432\n", 2, "socket-mode=0432: the daemon's own user cannot connect" },
 	{ "[access]\nsocket-mode=0640\n", 2, "socket-mode=0640: the group cannot connect" },
 	/* Sections that are never used. */
 	{ "[model *]\nstride=1\n[model vision/*]\nstride=2\n", 3, "[model vision/*] is never used, because [model *] comes before it" },
 	{ "[model a*, b*]\nstride=1\n[model ab, b?]\nstride=2\n", 3, "[model ab, b?] is never used" },
-	{ "[model a, /vision/*]\nstride=1\n", 1, "[model a, /vision/*] has a pattern that matches nothing: no model's name begins" },
+	{ "[model a, /vision/*]\nstride=1\n", 1, "[model a, /vision/*] has a pattern that matches nothing: a model name cannot begin" },
 	{ "[model nlp/]\nstride=1\n", 1, "has a pattern that matches nothing" },
-	{ "[model default]\nstride=1\n", 1, "[model default] is for models with exactly these letters in their names: write * alone" },
-	{ "[model vision/.*]\nstride=1\n", 1, "is for models with exactly these letters" },
-	{ "[model a*\xef\xbc\x8c" "b*]\nstride=1\n", 1, "as a letter of the name: write ', ' between several patterns" },
+	{ "[model default]\nstride=1\n", 1, "[model default] is matched literally, and does not mean all models" },
+	{ "[model vision/.*]\nstride=1\n", 1, "is matched literally" },
+	{ "[model a*\xef\xbc\x8c" "b*]\nstride=1\n", 1, "as part of the model name: separate several patterns with ', '" },
 };
 
 static const char *const certain_texts[] = {
@@ -418,9 +418,9 @@ START_TEST(finds_everything_that_is_wrong_at_once)
 	                   "log-level=debug\n");
 	read_all();
 	ck_assert_uint_eq(faults.count, 7);
-	expect_fault(0, 1, "neither");
+	expect_fault(0, 1, "expected [section]");
 	expect_fault(1, 3, "slots=99");
-	expect_fault(2, 4, "neither");
+	expect_fault(2, 4, "expected [section]");
 	expect_fault(3, 6, "slotz");
 	expect_fault(4, 7, "[nothing]");
 	expect_fault(5, 11, "workers=x");
@@ -510,7 +510,7 @@ START_TEST(too_many_sections_are_refused_with_the_limit)
 		snprintf(text + strlen(text), 40, "[model m%d]\nslots=4\n", i);
 	write_text("conf", text);
 	read_all();
-	expect_fault(0, 2 * DEFAULTS_COUNT_MAX + 1, "is one section more than the 64 that are allowed");
+	expect_fault(0, 2 * DEFAULTS_COUNT_MAX + 1, ": at most 64 are allowed");
 	ck_assert_uint_eq(faults.count, 1);
 }
 END_TEST

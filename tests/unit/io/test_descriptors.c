@@ -84,8 +84,8 @@ START_TEST(only_limits_that_somebody_has_set_are_worth_a_warning)
 	ck_assert(!fit(&settings, &reason));
 	set("segments-max", "101");
 	ck_assert(fit(&settings, &reason));
-	ck_assert_msg(strncmp(reason.text, "284 files may be open, and 286 are needed for segments-max=101 and connections-max=10: there can "
-	                      "be 100 segments, and 10 connections", 130) == 0, "%s", reason.text);
+	ck_assert_msg(strstr(reason.text, "the limit on open files is 284, but 286 are needed for segments-max=101 and connections-max=10, which are reduced to "
+	                      "100 and 10") != NULL, "%s", reason.text);
 	set("segments-max", NULL);
 	set("connections-max", "36");
 	ck_assert(fit(&settings, &reason));

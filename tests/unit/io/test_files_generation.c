@@ -485,7 +485,7 @@ START_TEST(a_seek_sets_aside_what_is_damaged_and_says_why_beside_it)
 	ck_assert_uint_eq(job->history.listing->checkpoint_count, 2);
 	ck_assert_uint_eq(job->history.listing->checkpoints[0].aside_s, 1790000000);
 	ck_assert(!job->history.listing->checkpoints[0].whole);
-	ck_assert_ptr_nonnull(strstr(job->history.listing->checkpoints[0].reason, "manifest.json is cut off or damaged"));
+	ck_assert_ptr_nonnull(strstr(job->history.listing->checkpoints[0].reason, "manifest.json is truncated or damaged"));
 	ck_assert(job->history.listing->checkpoints[1].whole);
 	store_job_destroy(job);
 }

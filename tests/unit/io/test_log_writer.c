@@ -92,7 +92,7 @@ START_TEST(nobody_waits_for_a_log_that_is_not_read_and_it_says_how_many_are_lost
 	ck_assert_int_eq(written_count, there + 1);
 	for (int i = 0; i < there; i++)
 		is_message(i, (uint64_t)i);
-	ck_assert_ptr_nonnull(strstr(written[there], "1 77 messages before this one are lost"));
+	ck_assert_ptr_nonnull(strstr(written[there], "1 77 log messages were dropped"));
 }
 END_TEST
 

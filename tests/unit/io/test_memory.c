@@ -346,7 +346,7 @@ START_TEST(more_than_there_is_is_refused_with_both_numbers)
 	memory_make(maker, order);
 	await(1);
 	ck_assert_int_eq(order->status, STATUS_EMEMORY);
-	snprintf(part, sizeof part, "%lu MB are needed and ", (unsigned long)need / 1000000);
+	snprintf(part, sizeof part, "%lu MB are needed, but only ", (unsigned long)need / 1000000);
 	ck_assert_msg(strncmp(order->reason.text, part, strlen(part)) == 0 && strstr(order->reason.text, "are available"),
 	              "%s", order->reason.text);
 	ck_assert_int_eq(fd_count(), before);
@@ -397,7 +397,7 @@ START_TEST(what_was_made_of_an_order_that_fails_is_given_back)
 	limit.rlim_cur = limit.rlim_max;
 	ck_assert_int_eq(setrlimit(RLIMIT_NOFILE, &limit), 0);
 	ck_assert_int_eq(order->status, -EMFILE);
-	ck_assert_msg(strstr(order->reason.text, "a segment of 4096 bytes could not be made") != NULL, "%s",
+	ck_assert_msg(strstr(order->reason.text, "cannot allocate 4096 bytes of shared memory") != NULL, "%s",
 	              order->reason.text);
 	ck_assert_int_eq(fd_count(), before);
 	for (uint32_t i = 0; i < 4; i++)

@@ -352,7 +352,7 @@ static const struct {
 	{ "emad-00000000000000ff", PAGE, 0602, SEALS, 0, false, false, false, "its permissions are 0602" },
 	{ "emad-00000000000000ff", PAGE, 0600, F_SEAL_SHRINK, 0, false, false, false, "its size is not sealed (seals 0x2" },
 	{ "emad-00000000000000ff", PAGE, 0600, SEALS | F_SEAL_WRITE, 0, false, false, false, "cannot be mapped" },
-	{ "emad-00000000000000ff", 4 * PAGE, 0600, SEALS, 0, true, false, false, "only 0 of its 16384 bytes are there" },
+	{ "emad-00000000000000ff", 4 * PAGE, 0600, SEALS, 0, true, false, false, "none of its 16384 bytes are allocated" },
 	{ "emad-00000000000000ff", PAGE, 0600, SEALS, 0, false, true, false, "not open for reading and writing" },
 	{ "emad-00000000000000ff", PAGE, 0600, SEALS, 65534, false, false, false, "it belongs to uid 65534" },
 	{ "emad-00000000000000FF", PAGE, 0600, SEALS, 0, false, false, true, "'emad-00000000000000FF' was passed" },
@@ -575,15 +575,15 @@ START_TEST(files_that_are_not_ours_stay_and_bad_ones_of_ours_go)
 	close(fd);
 	found = find();
 	ck_assert_uint_eq(found.count, getuid() == 0 ? 0 : 1);
-	says("/precious' is left alone: it is not the name of a segment");
-	says("emad-0000000000000001' is left alone: it is not a regular file");
-	says("emad-0000000000000002' is left alone: it is not a regular file");
-	says("emad-0000000000000003' is left alone: it is not a regular file");
+	says("/precious' is ignored: it is not the name of a segment");
+	says("emad-0000000000000001' is ignored: it is not a regular file");
+	says("emad-0000000000000002' is ignored: it is not a regular file");
+	says("emad-0000000000000003' is ignored: it is not a regular file");
 	says("emad-0000000000000004, left by an earlier daemon in ");
 	says("cannot be used and is removed: it has 0 bytes");
 	says("cannot be used and is removed: its permissions are 0604");
 	if (getuid() == 0)
-		says("emad-0000000000000006' is left alone: it belongs to uid 65534");
+		says("emad-0000000000000006' is ignored: it belongs to uid 65534");
 	ck_assert(is_there(path));
 	for (uint64_t i = 1; i <= 6; i++)
 		ck_assert_int_eq(is_there(path_of(i)), i != 4 && i != 5);
@@ -631,10 +631,10 @@ START_TEST(a_directory_that_others_may_write_into_is_refused)
 	}
 	ck_assert_int_eq(rmdir(directory), 0);
 	ck_assert_int_eq(symlink("/tmp", directory), 0);
-	refused(-ENOTDIR, "a link or a file is in its place");
+	refused(-ENOTDIR, "a link or a file, not a directory");
 	ck_assert_int_eq(unlink(directory), 0);
 	close(open(directory, O_WRONLY | O_CREAT | O_CLOEXEC, 0600));
-	refused(-ENOTDIR, "a link or a file is in its place");
+	refused(-ENOTDIR, "a link or a file, not a directory");
 }
 END_TEST
 
@@ -667,7 +667,7 @@ START_TEST(a_full_file_system_is_an_error_with_both_numbers)
 	}
 	make(1, 2, (uint64_t)(system.f_blocks + 1) * system.f_frsize / 2 / PAGE * PAGE + PAGE);
 	ck_assert_int_eq(made->status, STATUS_EMEMORY);
-	snprintf(part, sizeof part, "%lu MB are needed and ", 2 * (unsigned long)made->memory[0].bytes / 1000000);
+	snprintf(part, sizeof part, "%lu MB are needed", 2 * (unsigned long)made->memory[0].bytes / 1000000);
 	ck_assert_msg(strncmp(made->reason.text, part, strlen(part)) == 0, "%s", made->reason.text);
 	ck_assert(!is_there(path_of(1)));
 }
@@ -683,7 +683,7 @@ START_TEST(a_disk_is_warned_of)
 	if (said_count == 0)
 		test_skip("/var/tmp is a tmpfs here");
 	else
-		says("is not on a tmpfs: the kernel writes");
+		says("is not on a tmpfs, so disk writes will slow down updates:");
 	memory = made_well(1, 1, PAGE);
 	memory_drop(maker, memory);
 	memory_stop(maker);

@@ -97,7 +97,7 @@ static const struct tensor_case bad_tensors[] = {
 	{"w", DTYPE_F32, 17, {1}, STATUS_ELIMIT, "17 dimensions, at most 16"},
 	{"w", DTYPE_COUNT, 1, {1}, STATUS_EMANIFEST, "dtype number 12"},
 	{"w", -1, 1, {1}, STATUS_EMANIFEST, "dtype number"},
-	{"w", DTYPE_F64, 1, {UINT64_C(1) << 60}, STATUS_EMANIFEST, "'w': shape [1152921504606846976] of F64"},
+	{"w", DTYPE_F64, 1, {UINT64_C(1) << 60}, STATUS_EMANIFEST, "'w' is too large: shape [1152921504606846976] of F64"},
 	{"w", DTYPE_I8, 1, {UINT64_C(1) << 63}, STATUS_EMANIFEST, "9223372036854775807"},
 	{"w", DTYPE_I8, 2, {UINT64_C(1) << 32, UINT64_C(1) << 32}, STATUS_EMANIFEST, "[4294967296,4294967296]"},
 };
@@ -132,7 +132,7 @@ START_TEST(the_number_of_tensors_ends_at_its_limit)
 		add_whole(manifest, name, DTYPE_F32, SHAPE(1));
 	}
 	ck_assert_int_eq(manifest_add_tensor(manifest, "one", 3, DTYPE_F32, false, SHAPE(1), &reason), STATUS_ELIMIT);
-	ck_assert_str_eq(reason.text, "more than 250000 tensors");
+	ck_assert_str_eq(reason.text, "the model has more than 250000 tensors");
 	finish(manifest);
 	ck_assert_int_eq(manifest_find(manifest, "t77777"), 77777);
 	manifest_destroy(manifest);
@@ -147,7 +147,7 @@ START_TEST(refuses_a_piece_that_sticks_out)
 	add(manifest, "w", DTYPE_F32, SHAPE(10, 4));
 	ck_assert_int_eq(manifest_add_piece(manifest, BOX(8, 0), BOX(3, 4), &reason), STATUS_EMANIFEST);
 	ck_assert_str_eq(reason.text,
-	                 "tensor 'w': a piece has offset 8 and extent 3 in dimension 0, where the tensor has 10");
+	                 "tensor 'w': a shard with offset 8 and size 3 is out of range for dimension 0 of size 10");
 	ck_assert_int_eq(manifest_add_piece(manifest, BOX(0, 5), BOX(1, 0), NULL), STATUS_EMANIFEST);
 	ck_assert_int_eq(manifest_add_piece(manifest, BOX(0, 4), BOX(1, UINT64_MAX), NULL), STATUS_EMANIFEST);
 	ck_assert_int_eq(manifest_add_piece(manifest, BOX(UINT64_MAX, 0), BOX(2, 1), NULL), STATUS_EMANIFEST);
@@ -167,7 +167,7 @@ START_TEST(the_pieces_of_a_tensor_end_at_their_limit)
 	for (uint64_t i = 0; i < TENSOR_PIECE_COUNT_MAX; i++)
 		ck_assert_int_eq(manifest_add_piece(manifest, BOX(i), BOX(1), NULL), 0);
 	ck_assert_int_eq(manifest_add_piece(manifest, BOX(90), BOX(1), &reason), STATUS_ELIMIT);
-	ck_assert_str_eq(reason.text, "tensor 'w' has more than 32 pieces in one rank");
+	ck_assert_str_eq(reason.text, "tensor 'w' has more than 32 shards on one rank");
 	manifest_destroy(manifest);
 }
 END_TEST
@@ -350,7 +350,7 @@ static const struct {
 	{B("\x91\x95\xa1w\x01\x00\x91\x05\x91\x91\x91\x00"), STATUS_EPROTOCOL, "[offsets, extents]"},
 	{B("\x91\x95\xa1w\x01\x00\x91\x05\x91\x92\x90\x91\x01"), STATUS_EPROTOCOL, "0 offsets and 1 extents"},
 	{B("\x91\x95\xa1w\x01\x00\x91\x05\x91\x92\x91\x00\x92\x01\x01"), STATUS_EPROTOCOL, "1 offsets and 2 extents"},
-	{B("\x91\x95\xa1w\x01\x00\x91\x05\x91\x92\x91\x04\x91\x02"), STATUS_EMANIFEST, "offset 4 and extent 2"},
+	{B("\x91\x95\xa1w\x01\x00\x91\x05\x91\x92\x91\x04\x91\x02"), STATUS_EMANIFEST, "offset 4 and size 2"},
 	{B("\x92\x95\xa1w\x01\x00\x90\xc0\x95\xa1w\x01\x00\x90\xc0"), STATUS_EMANIFEST, "same name"},
 	{B("\x91\x95\xa1w\x01\x00\x90\xc0\xc0"), STATUS_EPROTOCOL, ""},
 	{B("\xdd\x20\x00\x00\x00"), STATUS_EPROTOCOL, ""},
@@ -439,12 +439,12 @@ struct compare_case {
 
 static const struct compare_case compare_cases[] = {
 	{"head.weight", DTYPE_F32, false, 12, 2, ""},
-	{"tail.weight", DTYPE_F32, false, 12, 2, "tensor 1: name 'tail.weight' here, 'head.weight' in the stored run"},
-	{"head.weight", DTYPE_BF16, false, 12, 2, "tensor 1 'head.weight': dtype BF16 here, F32 in the stored run"},
-	{"head.weight", DTYPE_F32, true, 12, 2, "tensor 1 'head.weight': a buffer here, a parameter in the stored run"},
-	{"head.weight", DTYPE_F32, false, 10, 2, "tensor 1 'head.weight': shape [10,64] here, [12,64] in the stored run"},
-	{"head.weight", DTYPE_F32, false, 12, 1, "tensor 1 'head.weight': shape [12] here, [12,64] in the stored run"},
-	{"head.weight", DTYPE_F32, false, 12, 0, "tensor 1 'head.weight': shape [] here, [12,64] in the stored run"},
+	{"tail.weight", DTYPE_F32, false, 12, 2, "tensor 1 is called 'tail.weight' here, 'head.weight' in the stored run"},
+	{"head.weight", DTYPE_BF16, false, 12, 2, "tensor 'head.weight' has dtype BF16 here, F32 in the stored run"},
+	{"head.weight", DTYPE_F32, true, 12, 2, "tensor 'head.weight' is a buffer here, a parameter in the stored run"},
+	{"head.weight", DTYPE_F32, false, 10, 2, "tensor 'head.weight' has shape [10,64] here, [12,64] in the stored run"},
+	{"head.weight", DTYPE_F32, false, 12, 1, "tensor 'head.weight' has shape [12] here, [12,64] in the stored run"},
+	{"head.weight", DTYPE_F32, false, 12, 0, "tensor 'head.weight' has shape [] here, [12,64] in the stored run"},
 };
 
 static struct manifest *compared(const struct compare_case *row)
@@ -480,9 +480,9 @@ START_TEST(names_the_tensor_that_only_one_side_has)
 	add_whole(shorter, "first", DTYPE_F32, SHAPE(3));
 	finish(shorter);
 	ck_assert_int_eq(manifest_compare(longer, shorter, &reason), STATUS_EMANIFEST);
-	ck_assert_str_eq(reason.text, "tensor 1 'head.weight' is only here: 2 tensors here, 1 in the stored run");
+	ck_assert_str_eq(reason.text, "tensor 'head.weight' exists only here: there are 2 tensors here, 1 in the stored run");
 	ck_assert_int_eq(manifest_compare(shorter, longer, &reason), STATUS_EMANIFEST);
-	ck_assert_str_eq(reason.text, "tensor 1 'head.weight' is only in the stored run: 1 tensors here, 2 in the stored run");
+	ck_assert_str_eq(reason.text, "tensor 'head.weight' exists only in the stored run: there are 1 tensors here, 2 in the stored run");
 	manifest_destroy(longer);
 	manifest_destroy(shorter);
 }
@@ -503,7 +503,7 @@ START_TEST(long_names_and_shapes_leave_room_for_what_follows)
 	finish(here);
 	finish(model);
 	ck_assert_int_eq(manifest_compare(here, model, &reason), STATUS_EMANIFEST);
-	ck_assert_ptr_nonnull(strstr(reason.text, "\xc3\xa9': shape [9223372036854775807,1,1"));
+	ck_assert_ptr_nonnull(strstr(reason.text, "\xc3\xa9' has shape [9223372036854775807,1,1"));
 	ck_assert_ptr_nonnull(strstr(reason.text, "[9223372036854775807] in the stored run"));
 	manifest_destroy(here);
 	manifest_destroy(model);
@@ -575,7 +575,7 @@ static const struct {
          2,
          {{1, {0, 0}, {4, 6}}, {0, {3, 0}, {4, 6}}},
          "tensor 'w': ranks 0 and 1 overlap: [4,6] at [3,0], and [4,6] at [0,0]; each element must have one owner"},
-	{1, 2, {{0, {0, 0}, {8, 6}}, {0, {1, 1}, {1, 1}}}, "tensor 'w': rank 0 holds some elements twice"},
+	{1, 2, {{0, {0, 0}, {8, 6}}, {0, {1, 1}, {1, 1}}}, "tensor 'w': the shards of rank 0 overlap"},
 };
 
 START_TEST(accepts_tilings_and_names_overlaps_and_gaps)

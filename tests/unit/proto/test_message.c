@@ -240,7 +240,7 @@ static const struct {
 	{H("\x84" OP_SHOW_V1 MODEL_A "\xa6" "future\x93\x01\xc0\x81\xa1k\xc3"), 0, ""},
 	{H("\x90"), STATUS_EPROTOCOL, "the message header is not a map"},
 	{H("\xc0"), STATUS_EPROTOCOL, "the message header is not a map"},
-	{H(""), STATUS_EPROTOCOL, "msgpack: no bytes at all"},
+	{H(""), STATUS_EPROTOCOL, "msgpack: the message is empty"},
 	{H("\x80"), STATUS_EPROTOCOL, "the message lacks the field 'v' (protocol version)"},
 	{H("\x81\xa2op\xa4show"), STATUS_EPROTOCOL, "the message lacks the field 'v' (protocol version)"},
 	{H("\x81\xa1v\x01"), STATUS_EPROTOCOL, "the request lacks the field 'op' (operation)"},

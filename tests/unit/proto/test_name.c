@@ -97,8 +97,8 @@ START_TEST(shows_the_refused_name_and_the_offending_byte)
 	struct reason reason;
 
 	ck_assert_int_eq(model_name_check(N("a/b\0c"), &reason), STATUS_ENAME);
-	ck_assert_str_eq(reason.text, "model name 'a/b\\x00c': '\\x00' at offset 3 is not one of "
-	                              "A-Z a-z 0-9 . _ @ + = - : , a blank or a letter of another script");
+	ck_assert_str_eq(reason.text, "model name 'a/b\\x00c': '\\x00' at offset 3 is not allowed; use "
+	                              "A-Z a-z 0-9 . _ @ + = - : , spaces or non-ASCII letters");
 }
 END_TEST
 

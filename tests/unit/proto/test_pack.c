@@ -196,7 +196,7 @@ static const struct {
 	size_t count;
 	const char *sentence;
 } hostile[] = {
-	{"nothing", B(""), "no bytes at all"},
+	{"nothing", B(""), "the message is empty"},
 	{"an array of 2^29 items", B("\xdd\x20\x00\x00\x00"), "536870913 values in a message of 5 bytes"},
 	{"an array of 2^32-1 items", B("\xdd\xff\xff\xff\xff"), "4294967296 values in a message of 5 bytes"},
 	{"a map of 2^32-1 pairs", B("\xdf\xff\xff\xff\xff"), "a map of 4294967295 pairs, at most 64"},

@@ -218,12 +218,12 @@ struct bad_case {
 
 static const struct bad_case bad_cases[] = {
 	{T(""), STATUS_ESCHEDULE, "name=schedule"},
-	{T("yolo"), STATUS_ESCHEDULE, "a profile has a name as well: ema=yolo"},
+	{T("yolo"), STATUS_ESCHEDULE, "a profile name: write ema=yolo"},
 	{T("yalo"), STATUS_ESCHEDULE, "name=schedule"},
 	{T("=yolo"), STATUS_ENAME, "empty"},
 	{T("a/b=yolo"), STATUS_ENAME, "a/b"},
 	{T("..=yolo"), STATUS_ENAME, ".."},
-	{T("yolo:decay=0.5"), STATUS_ENAME, "a name as well: ema=yolo:decay=0.5"},
+	{T("yolo:decay=0.5"), STATUS_ENAME, "name: write ema=yolo:decay=0.5"},
 	{T(LONG_64 "4=yolo"), STATUS_ENAME, "65"},
 	{T("ema="), STATUS_ESCHEDULE, ""},
 	{T("ema=nothing-like-it"), STATUS_ESCHEDULE, "nothing-like-it"},
@@ -243,9 +243,9 @@ static const struct bad_case bad_cases[] = {
 	{T("ema=yolo;average@=a"), STATUS_ESCHEDULE, "'' is not a decimal number"},
 	{T("ema=yolo;average@0.9x=a"), STATUS_ESCHEDULE, "'0.9x' is not a decimal number"},
 	{T("ema=yolo;average@1.5=a"), STATUS_ESCHEDULE, "rule 1: decay 1.5 is outside [0, 1] for schedule 'yolo'"},
-	{T("ema=power;average@0.5=a"), STATUS_ESCHEDULE, "schedule 'power' has no key 'decay'"},
+	{T("ema=power;average@0.5=a"), STATUS_ESCHEDULE, "schedule 'power', which has no key 'decay'"},
 	{T("ema=optax;average@0.5=a"), STATUS_ESCHEDULE, "debias=0"},
-	{T("ema=yolo;copy=\xff"), STATUS_ESCHEDULE, "not UTF-8"},
+	{T("ema=yolo;copy=\xff"), STATUS_ESCHEDULE, "must be UTF-8"},
 	{T("ema=yolo;copy=a\nb"), STATUS_ESCHEDULE, "control characters"},
 	{T("ema=yolo;copy=a\0b"), STATUS_ESCHEDULE, "control characters"},
 	{T("ema=yolo;co\0py=a"), STATUS_ESCHEDULE, "is unknown"},
@@ -275,11 +275,11 @@ START_TEST(compares_names_schedules_order_and_count)
 	ck_assert_int_eq(profile_compare(here, 2, here, 2, NULL), 0);
 	ck_assert_int_eq(profile_compare(here, 0, here, 0, NULL), 0);
 	ck_assert_int_eq(profile_compare(here, 2, model, 2, &reason), STATUS_EPROFILE);
-	ck_assert_str_eq(reason.text, "profile 1 'b': schedule yolo:decay=0.5 here, yolo:decay=0.25 in the stored run");
+	ck_assert_str_eq(reason.text, "profile 'b' has the schedule yolo:decay=0.5 here, yolo:decay=0.25 in the stored run");
 	ck_assert_int_eq(profile_compare(here, 2, swapped, 2, &reason), STATUS_EPROFILE);
-	ck_assert_str_eq(reason.text, "profile 0: name 'a' here, 'b' in the stored run");
+	ck_assert_str_eq(reason.text, "the profile is called 'a' here, 'b' in the stored run");
 	ck_assert_int_eq(profile_compare(here, 2, here, 1, &reason), STATUS_EPROFILE);
-	ck_assert_str_eq(reason.text, "2 profiles here, 1 in the stored run");
+	ck_assert_str_eq(reason.text, "there are 2 profiles here, 1 in the stored run");
 	model[1] = here[1];
 	model[1].schedule.form = model[1].schedule.form == FORM_LERP ? FORM_SUB : FORM_LERP;
 	ck_assert_int_eq(profile_compare(here, 2, model, 2, NULL), STATUS_EPROFILE);
@@ -316,14 +316,14 @@ START_TEST(compares_the_common_keys_and_the_rules)
 		ck_assert_int_eq(profile_compare(&model, 1, &model, 1, NULL), 0);
 		ck_assert_int_eq(profile_compare(&here, 1, &model, 1, &reason), STATUS_EPROFILE);
 	}
-	ck_assert_str_eq(reason.text, "profile 0 'a': 0 rules here, 1 in the stored run");
+	ck_assert_str_eq(reason.text, "profile 'a' has 0 rules here, 1 in the stored run");
 	here = profile_of("a=yolo;copy=x;average@0.5=y");
 	model = profile_of("a=yolo;copy=x;average@0.25=y");
 	ck_assert_int_eq(profile_compare(&here, 1, &model, 1, &reason), STATUS_EPROFILE);
-	ck_assert_str_eq(reason.text, "profile 0 'a': rule 2 is average@0.5=y here, average@0.25=y in the stored run");
+	ck_assert_str_eq(reason.text, "profile 'a': rule 2 is average@0.5=y here, average@0.25=y in the stored run");
 	model = profile_of("a=yolo;freeze=x;average@0.5=y");
 	ck_assert_int_eq(profile_compare(&here, 1, &model, 1, &reason), STATUS_EPROFILE);
-	ck_assert_str_eq(reason.text, "profile 0 'a': rule 1 is copy=x here, freeze=x in the stored run");
+	ck_assert_str_eq(reason.text, "profile 'a': rule 1 is copy=x here, freeze=x in the stored run");
 }
 END_TEST
 

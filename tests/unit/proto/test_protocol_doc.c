@@ -252,7 +252,7 @@ static void slot_profile_table(struct table *table)
 #define STRUCT slot_profile
 	MEMBER(region_offset, "first byte of the image, from the segment's start; a multiple of 4096");
 	MEMBER(region_bytes, "bytes of the image");
-	MEMBER(updates, "since the start of the average");
+	MEMBER(updates, "since the start of the EMA");
 	MEMBER(calls, "of the schedule since then, also those that were no updates; with the highest bit set the others are a "
 	              "float64: the sum of weights, in steps for `power` and `edm`");
 	MEMBER(decay_rest, "float64: 1 minus the product of all decays since the start");

@@ -177,9 +177,9 @@ static const struct {
 	{J(" []"), 0, "begin with '{'"},
 	{J("null"), 0, "begin with '{'"},
 	{J("{"), 0, "a string expected at byte 1"},
-	{J("{}\v"), 0, "byte 2 of the header, behind the JSON, is not white space"},
-	{J("{}{}"), 0, "behind the JSON"},
-	{J("{} \0"), 0, "behind the JSON"},
+	{J("{}\v"), 0, "unexpected data after the JSON, at byte 2 of the header"},
+	{J("{}{}"), 0, "after the JSON"},
+	{J("{} \0"), 0, "after the JSON"},
 	{J("{,}"), 0, "a string expected"},
 	{J("{\"w\"}"), 0, "':' expected"},
 	{J("{\"w\":1}"), 0, "'{' expected"},
@@ -242,8 +242,8 @@ static const struct {
 	{W("\"dtype\":\"U8\",\"shape\":[18446744073709551615],\"data_offsets\":[0,18446744073709551615]"), 0,
          "addressed"},
 	/* Places. */
-	{W(F32_4("[0,16]")), 15, "tensor 'w' ends at byte 16 of the data, of which there are 15"},
-	{W(F32_4("[0,16]")), 17, "the tensors end at byte 16 of the data, of which there are 17"},
+	{W(F32_4("[0,16]")), 15, "tensor 'w' ends at byte 16 of the data, but the data has 15"},
+	{W(F32_4("[0,16]")), 17, "the tensors end at byte 16 of the data, but the data has 17"},
 	{W(F32_4("[4,20]")), 20, "tensor 'w' begins at byte 4 of the data, where 0 is expected: there is a hole"},
 	{W("\"dtype\":\"U8\",\"shape\":[2],\"data_offsets\":[18446744073709551613,18446744073709551615]"), 2, "a hole"},
 	{J("{}"), 1, "the tensors end at byte 0"},
@@ -305,7 +305,7 @@ START_TEST(believes_no_header_size_beyond_the_file_or_the_limit)
 	ck_assert_int_eq(safetensors_header_bytes(large, UINT64_MAX, &bytes, &reason), STATUS_ECORRUPT);
 	ck_assert_str_eq(reason.text, "the header claims 100000001 bytes, at most 100000000 are allowed");
 	ck_assert_int_eq(safetensors_header_bytes((const uint8_t *)"version https", 134, &bytes, &reason), STATUS_ECORRUPT);
-	ck_assert_str_eq(reason.text, "it is no safetensors file but a pointer of Git LFS: 'git lfs pull' fetches the file itself");
+	ck_assert_str_eq(reason.text, "it is not a safetensors file but a pointer of Git LFS: 'git lfs pull' fetches the file itself");
 	ck_assert_int_eq(safetensors_header_bytes(huge, UINT64_MAX, &bytes, NULL), STATUS_ECORRUPT);
 	ck_assert_int_eq(safetensors_header_bytes(two, 9, &bytes, &reason), STATUS_ECORRUPT);
 	ck_assert_str_eq(reason.text, "the header claims 2 bytes, but the file has 9");

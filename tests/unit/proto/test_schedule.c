@@ -123,7 +123,7 @@ START_TEST(the_keys_of_all_schedules_stand_behind_their_own)
 	assert_refused("swa:cadence=0", "cadence=0 is outside [1, 9e+15] for schedule 'swa'", true);
 	assert_refused("swa:begin=-1", "begin=-1 is outside [0, 9e+15] for schedule 'swa'", true);
 	assert_refused("swa:keep=1.5", "keep=1.5 is not a whole number", false);
-	assert_refused("swa:keep=2.000", "write it without a point", false);
+	assert_refused("swa:keep=2.000", "separator, remove it", false);
 	assert_refused("swa:snapshot=9.1e15", "is outside [0, 9e+15]", false);
 	assert_refused("swa:precision=auto", "precision 'auto' is unknown; known: f32, f64, model", true);
 	assert_refused("swa:precision=float64", "unknown; known: f32, f64", false);
@@ -142,7 +142,7 @@ START_TEST(a_schedule_that_could_not_be_written_out_is_refused)
 	assert_refused("diffusers:decay=1.2345678901234567e-5,min_decay=1.2345678901234567e-5,after=9e14,"
 	               "gamma=1.2345678901234567e-5,power=1.2345678901234567e-5,begin=9e14,cadence=9e14,snapshot=9e14,"
 	               "keep=9e14,form=lerp,warmup=1,precision=f32",
-	               "written out, the schedule 'diffusers' has 276 bytes; the limit is 256", false);
+	               "the schedule 'diffusers' is too long (276 bytes; the limit is 256", false);
 }
 END_TEST
 
@@ -181,7 +181,7 @@ START_TEST(unknown_names_are_answered_with_the_nearest_and_all)
 	assert_refused("constant:fork=lerp", "did you mean 'form'?", false);
 	assert_refused("constant:form=muladd",
 	               "form 'muladd' is unknown; did you mean 'mul-add'? known: lerp, mul-add, sub, fused, divide, mul-fused, sub-fused", true);
-	assert_refused("mmengine:decay=0.99", "schedule 'mmengine' has no key 'decay'", false);
+	assert_refused("mmengine:decay=0.99", "schedule 'mmengine', which has no key 'decay'", false);
 }
 END_TEST
 

@@ -64,14 +64,14 @@ END_TEST
 static const struct {
 	const char *specification, *part;
 } UNSCALED[] = {
-	{"tf:num_updates=1", "schedule 'tf' cannot be scaled: its warm-up rises with the call number alone, and no key "
-			     "is its length; with num_updates=0 it can be"},
-	{"torch-ema", "with use_num_updates=0 it can be"},
-	{"diffusers", "with warmup=1 it can be"},
-	{"swa", "reaches back over the same share of the run at any batch size"},
-	{"ema-pytorch-karras", "reaches back over the same share of the run"},
+	{"tf:num_updates=1", "schedule 'tf' cannot be scaled: its warm-up has a fixed length in "
+			     "updates; it can be scaled with num_updates=0"},
+	{"torch-ema", "it can be scaled with use_num_updates=0"},
+	{"diffusers", "it can be scaled with warmup=1"},
+	{"swa", "averages over the same fraction of the run at any batch size"},
+	{"ema-pytorch-karras", "averages over the same fraction of the run"},
 	{"paddle", "schedule 'paddle' cannot be scaled"},
-	{"bema", "write `multiplier` K times as large"},
+	{"bema", "multiply `multiplier` by K"},
 };
 
 START_TEST(what_cannot_be_scaled_says_why)
@@ -92,7 +92,7 @@ START_TEST(a_value_that_would_leave_its_range_is_refused)
 
 	ck_assert_int_eq(schedule_scale_batch(&schedule, 8, &scaled, &reason), STATUS_ESCHEDULE);
 	ck_assert_str_eq(reason.text,
-			 "for this batch, total=2 of schedule 'linear' would have to be 0, which is outside "
+			 "for this batch size, total=2 of schedule 'linear' would have to be 0, which is outside "
 			 "[1, 9e+15]");
 	ck_assert_ptr_null(scaled.kind);
 	schedule = parsed("timm:warmup=1,power=0.01");
@@ -112,7 +112,7 @@ START_TEST(a_factor_is_a_number_above_0)
 	for (size_t i = 0; i < COUNT(FACTORS); i++) {
 		reason.text[0] = '\0';
 		ck_assert_int_eq(schedule_scale_batch(&schedule, FACTORS[i], &scaled, &reason), STATUS_EARGUMENT);
-		ck_assert_ptr_nonnull(strstr(reason.text, "give a factor above 0, at most 1e+09"));
+		ck_assert_ptr_nonnull(strstr(reason.text, "above 0 and at most 1e+09"));
 		ck_assert_ptr_null(scaled.kind);
 	}
 }
@@ -188,7 +188,7 @@ START_TEST(another_decay_replaces_the_key_of_that_name_or_alias)
 	changed.kind = NULL;
 	schedule = parsed("mmengine");
 	ck_assert_int_eq(schedule_with_decay(&schedule, .5, &changed, &reason), STATUS_ESCHEDULE);
-	ck_assert_ptr_nonnull(strstr(reason.text, "schedule 'mmengine' has no key 'decay'"));
+	ck_assert_ptr_nonnull(strstr(reason.text, "schedule 'mmengine', which has no key 'decay'"));
 	schedule = parsed("paddle");
 	ck_assert_int_eq(schedule_with_decay(&schedule, .5, &changed, &reason), STATUS_ESCHEDULE);
 	ck_assert_ptr_nonnull(strstr(reason.text, "set debias=0"));

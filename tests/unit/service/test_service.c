@@ -231,7 +231,7 @@ START_TEST(a_value_that_is_not_finite_is_refused_and_the_next_push_works)
 	answer = fake_host_expect(&host, fake_trainer_push(&trainer, 6, 0, true), 0);
 	ck_assert_str_eq(answer->outcome, "nonfinite");
 	ck_assert_msg(strstr(answer->refusal, "step 6") && strstr(answer->refusal, "'w'") &&
-	                      strstr(answer->refusal, "2 NaN or infinite values"),
+	                      strstr(answer->refusal, "NaN or infinity in 1 tensor"),
 	              "%s", answer->refusal);
 	ck_assert_uint_eq(answer->reply.refused, 2);
 	ck_assert_float_eq(fake_average(&host, "net", NULL), 1);

@@ -140,7 +140,7 @@ START_TEST(what_both_have_goes_on_and_what_is_new_starts)
 	ck_assert_uint_eq(answer->reply.last_step, 11);
 	ck_assert_uint_eq(answer->reply.updates, 1);
 	says(answer->report, "ema: 3 averaged");
-	says(answer->report, "since the registration before: 1 new ('u'), 1 gone ('n'), 1 of another shape ('v')");
+	says(answer->report, "since the last registration: 1 new ('u'), 1 removed ('n'), 1 with a different shape ('v')");
 	fake_trainer_registered(&new[0], host.request_count);
 	fake_trainer_attached(&new[0], fake_trainer_attach(&new[0]));
 	/* Until the first update readers see the old average. */
@@ -191,19 +191,23 @@ START_TEST(a_probable_mistake_is_warned_of_until_it_is_none)
 	new[0].profiles[0] = "ema=constant:decay=0.5;copy=a,b";
 	request = fake_trainer_register(&new[0]);
 	ck_assert(text_equal(fake_host_expect(&host, request, 0)->reply.warning,
-	                     "the averages of the profiles and tensors that are gone were deleted, not archived: the daemon has no "
-	                     "state directory; the average has none of these tensors, and is reset; some rules do not do what is meant"));
+	                     "the EMAs of the removed profiles and tensors were deleted, not archived: the daemon has no "
+	                     "state directory; the stored run has none of the model's tensors, so the EMA is reset; "
+	                     "profile 'ema' probably has a mistake in the rule copy=a,b (a rule takes one pattern: write a "
+	                     "rule for each)"));
 	fake_trainer_registered(&new[0], request);
 	fake_trainer_attached(&new[0], fake_trainer_attach(&new[0]));
 	push(&new[0], 12, 100, "applied");
 	request = fake_trainer_register(&new[0]);
-	ck_assert(text_equal(fake_host_expect(&host, request, 0)->reply.warning, "some rules do not do what is meant"));
+	ck_assert(text_equal(fake_host_expect(&host, request, 0)->reply.warning,
+	                     "profile 'ema' probably has a mistake in the rule copy=a,b "
+	                     "(a rule takes one pattern: write a rule for each)"));
 	fake_trainer_registered(&new[0], request);
 	new[0].profiles[0] = "ema=constant:decay=0.5";
 	new[0].guards = "loss_max=10,loss_max=200";
 	request = fake_trainer_register(&new[0]);
 	ck_assert(text_equal(fake_host_expect(&host, request, 0)->reply.warning,
-	                     "the guard loss_max has several values, and the last one alone counts"));
+	                     "the guard loss_max has several values, and only the last one is used"));
 	fake_trainer_registered(&new[0], request);
 	new[0].guards = NULL;
 	request = fake_trainer_register(&new[0]);
@@ -236,7 +240,7 @@ START_TEST(weights_of_another_type_go_on)
 	new[0].profiles[0] = change->profile;
 	answer = fake_host_expect(&host, fake_trainer_register(&new[0]), 0);
 	if (change->dtype != DTYPE_F32)
-		says(answer->report, "since the registration before: 1 of another dtype ('w')");
+		says(answer->report, "since the last registration: 1 with a different dtype ('w')");
 	fake_trainer_registered(&new[0], host.request_count);
 	fake_trainer_attached(&new[0], fake_trainer_attach(&new[0]));
 	push(&new[0], 12, 4, "applied");
@@ -560,7 +564,7 @@ START_TEST(without_the_word_other_tensors_are_refused)
 	adapting(rows, 3, 1);
 	new[0].resume = NULL;
 	answer = fake_host_expect(&host, fake_trainer_register(&new[0]), STATUS_EMANIFEST);
-	says(answer->error, "1 new ('u'), 1 gone ('n'), 1 of another shape ('v'), 1 of another dtype ('w')");
+	says(answer->error, "1 new ('u'), 1 removed ('n'), 1 with a different shape ('v'), 1 with a different dtype ('w')");
 	says(answer->error, "resume=adapt resumes the tensors that both have");
 	push(&old, 12, 0, "applied");
 }
@@ -576,7 +580,7 @@ START_TEST(memory_that_is_not_there_is_refused_with_both_numbers)
 	bytes = service_memory_bytes(host.service);
 	host.service->settings.memory_bytes_max = bytes + 8192;
 	adapting(rows, 2, 1);
-	snprintf(left, sizeof left, "but 8192 of %lu (memory-max) are left", (unsigned long)bytes + 8192);
+	snprintf(left, sizeof left, "but only 8192 of %lu (memory-max) are left", (unsigned long)bytes + 8192);
 	says(fake_host_expect(&host, fake_trainer_register(&new[0]), STATUS_EMEMORY)->error, left);
 	ck_assert_ptr_null(LIST_NEXT(LIST_FIRST(&host.service->models), link));
 	push(&old, 12, 0, "applied");

@@ -176,7 +176,7 @@ START_TEST(an_average_that_was_lost_starts_anew_beside_that_of_yesterday)
 		ck_assert_float_eq(fake_average(&host, "net", NULL), 100);
 		answer = join_again(trainer, step - 1);
 		ck_assert(!answer->reply.resumed);
-		says(answer->report, "the daemon has lost this average: it restarts from the next push");
+		says(answer->report, "the daemon has lost this EMA: it restarts from the next push");
 		ck_assert_uint_eq(trainer->average_id, id);
 		ck_assert_str_eq(push(trainer, step, 1), "started");
 		ck_assert_float_eq(fake_average(&host, "net", NULL), 1);
@@ -219,7 +219,7 @@ START_TEST(the_log_names_the_checkpoint_that_was_not_taken)
 	host.prompt = false;
 	trainer->resume = NULL;
 	fake_trainer_register(trainer);
-	says(host.event, "net: the checkpoint of step 9 is of another average than the one that is trained");
+	says(host.event, "net: the checkpoint of step 9 belongs to another run");
 	fake_host_settle(&host);
 }
 END_TEST
@@ -264,7 +264,7 @@ START_TEST(a_name_that_has_a_new_trainer_is_not_taken_back)
 	trainer->resume = "never";
 	join(trainer);
 	other->average_id = old->average_id;
-	says(fake_host_expect(&host, fake_trainer_register(other), STATUS_EFENCED)->error, "is another average now");
+	says(fake_host_expect(&host, fake_trainer_register(other), STATUS_EFENCED)->error, "another run has taken the name");
 	ck_assert_uint_eq(net()->facts.average_id, trainer->average_id);
 	other->average_id = 0;
 	join(other);
@@ -300,7 +300,7 @@ START_TEST(the_newer_trainer_goes_on_whichever_comes_back_first)
 	for (int crashes = 0; crashes < 2; crashes++) {
 		crash();
 		if (was_written) {
-			says(fake_host_expect(&host, fake_trainer_register(old), STATUS_EFENCED)->error, "a newer trainer has registered");
+			says(fake_host_expect(&host, fake_trainer_register(old), STATUS_EFENCED)->error, "a newer trainer has taken over");
 		} else if (crashes == 0) {
 			join_again(old, 9);
 			push(old, 11, 100);
@@ -394,7 +394,7 @@ static void yesterday_stays(void)
 	const struct load_note *left;
 
 	says(fake_host_expect(&host, fake_query(&host, OP_CHECKPOINT, "net"), STATUS_EEXISTS)->error,
-	     "another average of step 9 has come into its place");
+	     "another run (step 9) has appeared on disk under");
 	left = load_note_find(host.service, "net");
 	ck_assert_ptr_nonnull(left);
 	says(left->why.text, "to replace it, start with resume=never");
@@ -491,7 +491,7 @@ START_TEST(averages_that_came_late_get_no_manifest_of_this_one_and_are_not_gone_
 	request_set(&request, model, text_of("net"));
 	request_set(&request, step, 10);
 	says(fake_host_expect(&host, fake_host_ask(&host, 5, &request, NULL, 0), STATUS_ENOVERSION)->error,
-	     "on disk is another average");
+	     "on disk: another run");
 	crash();
 	ck_assert_float_eq(fake_average(&host, "net", NULL), 100);
 	disk_destroy(empty);
@@ -530,7 +530,7 @@ START_TEST(an_average_goes_on_from_its_older_checkpoint)
 	crash();
 	answer = join_again(trainer, 11);
 	ck_assert(answer->reply.resumed);
-	says(answer->report, "the daemon has lost this registration: the average resumes from step 9");
+	says(answer->report, "the trainer has reconnected: the EMA resumes from step 9");
 	ck_assert_uint_eq(answer->reply.last_step, 9);
 	ck_assert_str_eq(push(trainer, 12, 100), "applied");
 	ck_assert_float_eq(fake_average(&host, "net", NULL), 100);
@@ -811,12 +811,12 @@ START_TEST(a_registration_is_told_where_the_average_stands)
 	const struct fake_reply *answer;
 
 	trainer->average_id = 0;
-	says(join(trainer)->report, "the existing average resumes from step 9; resume=never starts a new run");
+	says(join(trainer)->report, "found a stored run at step 9");
 	trainer->average_id = 0;
 	trainer->start_step = &start_step;
 	host.complaint_count = 0;
 	answer = join(trainer);
-	says(answer->report, "step 5, but the average is already at step 9");
+	says(answer->report, "step 5, but the EMA is already at step 9");
 	says(answer->report, "rewind=back rolls it back, rewind=continue keeps it");
 	ck_assert_uint_eq(host.complaint_count, 1);
 	/* No warning comes if the training begins at the average's step, or says rewind=continue. */

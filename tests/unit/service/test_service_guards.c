@@ -141,7 +141,7 @@ START_TEST(a_bad_value_is_refused_and_named)
 			zeros_and(bad, PLACES[i]);
 			answer = push(11 + i, "nonfinite");
 			says(answer->refusal,
-			     "was refused: tensor 'bad' holds 1 NaN or infinite values (in all 1 in 1 tensors)");
+			     "was refused: NaN or infinity in 1 tensor, first in 'bad'");
 			says(host.event, answer->refusal);
 			if (start)
 				ck_assert_ptr_null(newest());
@@ -167,7 +167,7 @@ START_TEST(a_bad_tensor_keeps_its_average_and_the_others_go_on)
 	joined(bad->dtype, false, "ema=constant:decay=0.5,form=lerp", "nonfinite=skip-tensor");
 	/* A first snapshot is refused whole: there is no older average of the tensor to keep. */
 	zeros_and(bad, 5);
-	says(push(9, "nonfinite")->refusal, "'bad' holds 1 ");
+	says(push(9, "nonfinite")->refusal, "first in 'bad'");
 	ones(bad);
 	push(10, "started");
 	for (uint64_t i = 0; i < 3; i++) {
@@ -178,8 +178,8 @@ START_TEST(a_bad_tensor_keeps_its_average_and_the_others_go_on)
 		ck_assert_double_eq(average_at("bad", 3), 1);
 		ck_assert_double_eq(average_at("head", 4), others);
 		ck_assert_double_eq(average_at("tail", 0), others);
-		says(host.event, "tensor 'bad' holds 1 NaN or infinite values (in all 1 in 1 tensors), one is ");
-		says(host.event, ": 1 tensor kept the old average");
+		says(host.event, "NaN or infinity in 1 tensor, first in 'bad' (");
+		says(host.event, "; skipped 1 tensor and averaged the rest");
 	}
 	ck_assert_uint_eq(counters()->tensors_skipped, 3);
 	ck_assert_uint_eq(counters()->pushes_nonfinite, 1);
@@ -207,7 +207,7 @@ START_TEST(a_bad_value_that_is_wanted_is_taken_and_never_hidden)
 		push(10, "started");
 		zeros_and(bad, 777);
 		push(11, "applied");
-		says(host.event, "step 11 was applied although tensor 'bad' holds 1 NaN");
+		says(host.event, "step 11 was applied because of nonfinite=apply: NaN or infinity in 1 tensor, first in 'bad'");
 		ck_assert(!isfinite(average_at("bad", 777)));
 		ck_assert_double_eq(average_at("bad", 776), start ? 0 : 0.5);
 		/* The average stays bad, and says so, when good values follow. */
@@ -260,7 +260,7 @@ START_TEST(several_bad_tensors_are_counted_and_the_first_is_named)
 	zeros_and(bad, 3);
 	memcpy(element(1, 4), &nan, sizeof nan);
 	memcpy(element(2, 8), &nan, sizeof nan);
-	says(push(10, "nonfinite")->refusal, "tensor 'bad' holds 2 NaN or infinite values (in all 3 in 2 tensors)");
+	says(push(10, "nonfinite")->refusal, "NaN or infinity in 2 tensors, first in 'bad'");
 }
 END_TEST
 
@@ -289,7 +289,7 @@ START_TEST(finite_values_that_overflow_on_the_way_are_refused)
 	fill(0, bits_of(1));
 	fill(1, bits_of(FLT_MAX));
 	if (_i == 0) {
-		says(push(11, "nonfinite")->refusal, "the average of tensor 'bad' would overflow (in all 1 tensors)");
+		says(push(11, "nonfinite")->refusal, "the EMA of tensor 'bad' would overflow (1 tensors are affected)");
 		ck_assert_uint_eq(newest()->step, 10);
 	} else {
 		push(11, "applied");
@@ -320,11 +320,11 @@ START_TEST(doubles_that_a_float_shadow_cannot_hold_are_refused)
 	for (uint32_t t = 0; t < 3; t++)
 		fill(t, 0);
 	memcpy(element(1, 777), &huge, sizeof huge);
-	says(push(10, "nonfinite")->refusal, "the average of tensor 'bad' would overflow");
+	says(push(10, "nonfinite")->refusal, "the EMA of tensor 'bad' would overflow");
 	fill(1, 0);
 	push(11, "started");
 	memcpy(element(1, COUNT - 1), &huge, sizeof huge);
-	says(push(12, "nonfinite")->refusal, "the average of tensor 'bad' would overflow");
+	says(push(12, "nonfinite")->refusal, "the EMA of tensor 'bad' would overflow");
 	ck_assert_double_eq(average_at("bad", COUNT - 1), 0);
 }
 END_TEST
@@ -342,7 +342,7 @@ START_TEST(an_average_of_doubles_that_becomes_one_of_floats_must_fit_them)
 	fake_host_expect(&host, fake_profiles_set(&host, "net", narrow, 1000), 0);
 	fill(1, 0);
 	/* By its cadence the average skips step 11: it keeps its value, which must fit the new type. */
-	says(push(11, "nonfinite")->refusal, "the average of tensor 'bad' would overflow");
+	says(push(11, "nonfinite")->refusal, "the EMA of tensor 'bad' would overflow");
 	ck_assert_uint_eq(newest()->step, 10);
 }
 END_TEST
@@ -359,7 +359,7 @@ START_TEST(an_average_that_is_kept_must_fit_its_new_type_too)
 	push(10, "started");
 	fake_host_expect(&host, fake_profiles_set(&host, "net", narrow, 1000), 0);
 	memcpy(element(1, 0), &nan, sizeof nan);
-	says(push(11, "nonfinite")->refusal, "the average of tensor 'bad', which it should keep, does not fit float32");
+	says(push(11, "nonfinite")->refusal, "the EMA of tensor 'bad' overflows float32");
 	ck_assert_uint_eq(newest()->step, 10);
 }
 END_TEST
@@ -382,7 +382,7 @@ START_TEST(a_loss_above_the_limit_is_refused)
 	joined(DTYPE_F32, false, "ema=constant:decay=0.5", "loss_max=2.5");
 	ones(&bad_cases[2]);
 	says(push_with_loss(9, 2.6, "loss")->refusal,
-	     "step 9 was refused: its loss 2.6 is above loss_max 2.5; the average is unchanged");
+	     "step 9 was refused: its loss 2.6 is above loss_max 2.5; the EMA is unchanged");
 	push_with_loss(10, 2.5, "started");
 	says(push_with_loss(11, NAN, "loss")->refusal, "its loss nan is above loss_max 2.5");
 	says(push_with_loss(12, INFINITY, "loss")->refusal, "its loss inf is above");
@@ -439,8 +439,8 @@ START_TEST(a_norm_that_jumps_is_refused)
 	fill(2, bits_of(2.2F));
 	answer = push(12, "norm-jump");
 	says(answer->refusal,
-	     "step 12 was refused: the norm of tensor 'tail' went from 4.2 to 6.6, a change of 0.5714 times "
-	     "what it was, above norm_jump 0.5");
+	     "step 12 was refused: the norm of tensor 'tail' went from 4.2 to 6.6, a relative change of 0.5714"
+	     ", above norm_jump 0.5");
 	/* A norm is compared with that of the latest snapshot that was averaged, step 11. */
 	says(push(13, "norm-jump")->refusal, "from 4.2 to 6.6");
 	fill(2, bits_of(0.5F));
@@ -469,7 +469,7 @@ START_TEST(a_tensor_that_becomes_zero_has_jumped)
 	ones(&bad_cases[2]);
 	push(10, "started");
 	fill(2, 0);
-	says(push(11, "norm-jump")->refusal, "the norm of tensor 'tail' went from 3 to 0, a change of 1 times");
+	says(push(11, "norm-jump")->refusal, "the norm of tensor 'tail' went from 3 to 0, a relative change of 1");
 	ck_assert_uint_eq(newest()->step, 10);
 }
 END_TEST

@@ -50,13 +50,13 @@ START_TEST(a_large_model_tries_both_kinds_of_stores_and_keeps_the_faster)
 
 	join(KERNEL_TRIAL_ELEMENTS_MIN, "ema=constant:decay=0.5");
 	(void)update(step++, faster); /* the start, which only copies */
-	event_count = host.event_count;
+	event_count = host.event_count + 1; /* the first update logs that the run has started */
 	for (uint32_t i = 0; i < TRIALS; i++) {
-		ck_assert_uint_eq(host.event_count, event_count);
+		ck_assert_uint_eq(host.event_count, event_count - (i == 0));
 		tries += strcmp(update(step++, faster), faster) == 0;
 	}
 	ck_assert_uint_eq(tries, KERNEL_TRIALS);
-	snprintf(said, sizeof said, "net: updates use %s stores from now on: the fastest took 2.0 ms, with %s ones 3.0 ms", faster,
+	snprintf(said, sizeof said, "net: updates use %s stores from now on, which are faster on this CPU (2.0 ms; %s stores: 3.0 ms)", faster,
 	         kinds[!_i]);
 	ck_assert_str_eq(host.event, said);
 	for (int i = 0; i < 4; i++)

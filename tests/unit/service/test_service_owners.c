@@ -55,7 +55,7 @@ START_TEST(one_user_s_memory_is_bounded_and_another_s_is_not_touched)
 	reconfigure(2 * bytes + 7, 0);
 	fake_trainer_join(&trainers[1]);
 	answer = fake_host_expect(&host, fake_trainer_register(&trainers[2]), STATUS_EMEMORY);
-	snprintf(part, sizeof part, "'third' needs %lu bytes, but 7 of %lu (memory-max-per-user) are left to uid 1000",
+	snprintf(part, sizeof part, "'third' needs %lu bytes, but only 7 of %lu (memory-max-per-user) are left for uid 1000",
 	         (unsigned long)bytes, (unsigned long)(2 * bytes + 7));
 	ck_assert_msg(strstr(answer->error, part) != NULL, "%s", answer->error);
 	host.uid = BOB;
@@ -79,7 +79,7 @@ START_TEST(one_user_s_models_are_counted)
 	reconfigure(0, 1);
 	fake_trainer_join(&trainers[0]);
 	answer = fake_host_expect(&host, fake_trainer_register(&trainers[1]), STATUS_ELIMIT);
-	ck_assert_msg(strstr(answer->error, "1 models of uid 1000 are the limit of 1 (models-max-per-user)") != NULL, "%s",
+	ck_assert_msg(strstr(answer->error, "1 models of uid 1000, and the limit is 1 (models-max-per-user)") != NULL, "%s",
 	              answer->error);
 	/* A model that replaces another does not add to the count. */
 	trainers[0].resume = "never";
@@ -129,7 +129,7 @@ START_TEST(a_lowered_limit_is_told_and_what_is_there_stays)
 	              "%s", host.event);
 	reconfigure(0, 1);
 	ck_assert_uint_eq(host.event_count, events + 2);
-	ck_assert_msg(strstr(host.event, "models-max-per-user is 1 now, and there are 2 of uid 1000") != NULL, "%s",
+	ck_assert_msg(strstr(host.event, "models-max-per-user is 1 now, and there are 2 models of uid 1000") != NULL, "%s",
 	              host.event);
 	host.uid = ALICE;
 	fake_trainer_fill(&trainers[0], 0, 3);

@@ -450,7 +450,7 @@ START_TEST(memory_that_is_not_there_is_refused_with_both_numbers)
 	                      STATUS_EMEMORY)
 	             ->error,
 	     both);
-	snprintf(both, sizeof both, "but %lu of %lu (memory-max) are left", (unsigned long)bytes + 4096,
+	snprintf(both, sizeof both, "but only %lu of %lu (memory-max) are left", (unsigned long)bytes + 4096,
 	         (unsigned long)bytes + 4096);
 	says(fake_host_expect(&host, fake_profiles_set(&host, "net", PROFILES("a=constant:decay=0.25"), 1000),
 	                      STATUS_EMEMORY)
@@ -536,7 +536,7 @@ START_TEST(mistakes_are_refused)
 		many[i] = texts[i];
 	}
 	says(fake_host_expect(&host, fake_profiles_set(&host, "net", many, 1000), STATUS_ELIMIT)->error,
-	     "more than 16 profiles");
+	     " 16 profiles");
 	many[PROFILE_COUNT_MAX - 1] = NULL;
 	set(many);
 	push(&trainer, 12, 4, "applied");
@@ -609,7 +609,7 @@ START_TEST(an_average_for_a_profile_that_was_removed_meanwhile_is_refused)
 	fake_host_expect(&host, removal, 0);
 	answer = fake_host_expect(&host, number, 0);
 	ck_assert_str_eq(answer->outcome, "incomplete");
-	says(answer->refusal, "the average of a profile that was removed meanwhile");
+	says(answer->refusal, "loads values into a profile that has been removed");
 	ck_assert_float_eq(fake_average(&host, "net", "ema"), 4);
 }
 END_TEST

@@ -88,7 +88,7 @@ START_TEST(a_rank_that_has_gone_holds_up_nobody)
 	}
 	answer = fake_host_expect(&host, fake_trainer_flush(&trainers[0], 1000), 0);
 	ck_assert_uint_eq(answer->reply.refused, 8);
-	ck_assert_str_eq(answer->refusal, "step 9 was dropped: rank 1 has gone, and has not pushed it");
+	ck_assert_str_eq(answer->refusal, "step 9 was dropped: rank 1 exited without pushing it");
 	ck_assert_uint_eq(newest_step(), 1);
 }
 END_TEST

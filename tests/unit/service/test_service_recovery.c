@@ -298,7 +298,7 @@ START_TEST(a_model_without_room_stays_on_disk_until_there_is_some)
 	ck_assert(restart());
 	fake_host_expect(&host, fake_view(&host, 7, "many/00", "ema", 0, 0), 0);
 	answer = fake_host_expect(&host, fake_load(&host, "many/01"), STATUS_ELIMIT);
-	ck_assert_msg(strstr(answer->error, "'many/01' is on disk, and there is no room for it") != NULL, "%s", answer->error);
+	ck_assert_msg(strstr(answer->error, "'many/01' is on disk, but loading it") != NULL, "%s", answer->error);
 	fake_host_gone(&host, 7);
 	fake_host_expect(&host, fake_load(&host, "many/01"), 0);
 	ck_assert_ptr_null(service_find(host.service, "many/00", 7));
@@ -334,7 +334,7 @@ START_TEST(a_recovered_model_is_its_user_s)
 	host.settings.owner_memory_bytes_max = 2 * bytes - 1;
 	service_reconfigure(host.service, &host.now, &host.settings);
 	answer = fake_host_expect(&host, fake_trainer_register(&next), STATUS_EMEMORY);
-	ck_assert_msg(strstr(answer->error, "(memory-max-per-user) are left to uid 1000") != NULL, "%s", answer->error);
+	ck_assert_msg(strstr(answer->error, "(memory-max-per-user) are left for uid 1000") != NULL, "%s", answer->error);
 	host.uid = BOB;
 	fake_trainer_join(&next);
 	ck_assert_int_eq(service_find(host.service, "alice/next", 10)->facts.owner.uid, BOB);

@@ -220,9 +220,9 @@ struct bad_wish {
 };
 
 static const struct bad_wish bad_wishes[] = {
-	{ 0, 0, NULL, "ema=yolo", STATUS_ELIMIT, "world is 0, and must be 1 to 1024" },
-	{ 0, 1025, NULL, "ema=yolo", STATUS_ELIMIT, "world is 1025" },
-	{ 1, 1, NULL, "ema=yolo", STATUS_EARGUMENT, "rank 1 is not below world 1" },
+	{ 0, 0, NULL, "ema=yolo", STATUS_ELIMIT, "world size is 0, but must be 1 to 1024" },
+	{ 0, 1025, NULL, "ema=yolo", STATUS_ELIMIT, "world size is 1025" },
+	{ 1, 1, NULL, "ema=yolo", STATUS_EARGUMENT, "rank 1 is out of range for world size 1" },
 	{ 0, 1, "maybe", "ema=yolo", STATUS_EARGUMENT, "auto, adapt, never, must or anew" },
 	{ 0, 1, NULL, "yolo", STATUS_EPROFILE, "" },
 	{ 0, 1, NULL, "ema=yoloo", STATUS_ESCHEDULE, "yolo" },
@@ -468,7 +468,7 @@ START_TEST(a_bad_value_of_one_rank_refuses_the_step_of_all)
 		const struct fake_reply *answer = fake_host_expect(&host, numbers[r], 0);
 
 		ck_assert_str_eq(answer->outcome, "nonfinite");
-		ck_assert_msg(strstr(answer->refusal, "12 NaN or infinite values") != NULL, "%s", answer->refusal);
+		ck_assert_msg(strstr(answer->refusal, "NaN or infinity in 1 tensor") != NULL, "%s", answer->refusal);
 	}
 }
 END_TEST

@@ -218,7 +218,7 @@ START_TEST(a_shorter_chunk_of_another_size_or_dtype_is_refused)
 	fake_host_expect(&host, narrow_chunk(10, "BF16", 2 * FAKE_ELEMENTS), STATUS_EARGUMENT);
 	fake_host_expect(&host, narrow_chunk(10, "F32", FAKE_ELEMENTS), STATUS_EARGUMENT);
 	reply = fake_host_expect(&host, narrow_chunk(10, "F8_E4M3", FAKE_ELEMENTS / 2), STATUS_EARGUMENT);
-	ck_assert_str_eq(reply->error, "pushes cannot travel as 'F8_E4M3', but as F32, F16 or BF16");
+	ck_assert_str_eq(reply->error, "pushes cannot be sent as 'F8_E4M3': use F32, F16 or BF16");
 	fake_host_expect(&host, narrow_chunk(10, "F64", 2 * FAKE_ELEMENTS), STATUS_EARGUMENT);
 	fake_host_expect(&host, narrow_chunk(10, "I16", FAKE_ELEMENTS), STATUS_EARGUMENT);
 	fake_host_expect(&host, narrow_chunk(10, "", FAKE_ELEMENTS), STATUS_EARGUMENT);
@@ -416,7 +416,7 @@ START_TEST(a_part_of_an_image_is_converted_on_its_way)
 	fake_host_expect(&host, narrow_fetch("I32", data, BYTES), STATUS_EARGUMENT);
 	reply = fake_host_expect(&host, narrow_fetch("bf16", data, BYTES), STATUS_EARGUMENT);
 	ck_assert_str_eq(reply->error,
-	                 "averages cannot travel as 'bf16', but as F32, F16, BF16, F8_E4M3 or F8_E5M2");
+	                 "EMAs cannot be sent as 'bf16': use F32, F16, BF16, F8_E4M3 or F8_E5M2");
 }
 END_TEST
 

@@ -74,7 +74,7 @@ END_TEST
 /* The service refuses the request, because the model is on disk and has no room in memory. */
 static void is_told(uint64_t number)
 {
-	ck_assert_ptr_nonnull(strstr(fake_host_expect(&host, number, STATUS_ELIMIT)->error, "is on disk, and there is no room"));
+	ck_assert_ptr_nonnull(strstr(fake_host_expect(&host, number, STATUS_ELIMIT)->error, "is on disk, but loading"));
 }
 
 /* Once it has replied, the server's thread may free the request and use its memory again. */
@@ -156,7 +156,7 @@ START_TEST(a_model_that_does_not_fit_stays_on_disk)
 	ck_assert_uint_eq(host.file_count, 0); /* the service looks for no older checkpoint */
 	ck_assert_uint_eq(counters()->checkpoints_bad, 0);
 	ck_assert_uint_eq(counters()->models_recovered, 0);
-	ck_assert_ptr_nonnull(strstr(host.event, "stays on disk: model 'run42/net' needs "));
+	ck_assert_ptr_nonnull(strstr(host.event, "cannot be loaded from disk: model 'run42/net' needs "));
 	status_has("\"left_on_disk\":[{\"model\":\"run42/net\",\"error\":\"model 'run42/net' needs ");
 	/* A trainer begins the model anew only with resume=never, and only as its owner. */
 	number = fake_trainer_register(&trainer);
@@ -229,9 +229,9 @@ START_TEST(while_nobody_knows_what_is_on_disk_no_model_begins)
 
 	disk_refuse(JOB_SCAN);
 	ck_assert(!service_recovering(host.service));
-	ck_assert_ptr_nonnull(strstr(host.event, "which models are on disk cannot be read"));
+	ck_assert_ptr_nonnull(strstr(host.event, "cannot list the models on disk"));
 	/* The service tells trainers and readers that the model may be on disk. */
-	ck_assert_ptr_nonnull(strstr(refused(fake_trainer_register(&trainer), JOB_SCAN)->error, "may be on disk"));
+	ck_assert_ptr_nonnull(strstr(refused(fake_trainer_register(&trainer), JOB_SCAN)->error, "cannot check whether"));
 	(void)fake_host_expect(&host, fake_query(&host, OP_SHOW, "run42/net"), STATUS_EBUSY);
 	/* The next request makes the service look at the disk again. */
 	number = fake_trainer_register(&trainer);

@@ -92,7 +92,7 @@ START_TEST(without_a_word_older_steps_are_stale)
 	host.event_count = 0;
 	push(11, 100, "stale");
 	ck_assert_uint_eq(host.event_count, 1);
-	says(host.event, "net: step 11 of rank 0 is ignored, because the average is already at step 13");
+	says(host.event, "net: step 11 of rank 0 is ignored, because the EMA is already at step 13");
 	push(12, 100, "stale");
 	push(13, 100, "duplicate");
 	ck_assert_uint_eq(host.event_count, 1);
@@ -226,7 +226,7 @@ START_TEST(a_version_that_is_not_kept_is_not_gone_back_to)
 
 	averaged(1);
 	answer = fake_host_expect(&host, again(0, 10, "back"), STATUS_ENOVERSION);
-	says(answer->error, "keeps no version of step 9 or earlier: the oldest of its 4 slots holds step 10; "
+	says(answer->error, "keeps no version of step 9 or earlier: the oldest in memory (4 slots) is step 10; "
 	                    "rewind=continue resumes at step 13");
 	says(fake_host_expect(&host, again(0, 0, "back"), STATUS_ENOVERSION)->error, "resume=never starts a new run");
 	ck_assert_uint_eq(counters()->rewinds, 0);

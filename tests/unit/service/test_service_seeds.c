@@ -179,11 +179,11 @@ START_TEST(ranks_that_contradict_one_another_are_refused)
 		double weights[2];
 		const char *why;
 	} CASES[CONTRADICTION_COUNT] = {
-		{ { NULL, "slow" }, { 0 }, "the ranks pushed averages of different profiles" },
-		{ { "ema", NULL }, { 0 }, "the ranks pushed averages of different profiles" },
-		{ { "ema", "slow" }, { 0 }, "the ranks pushed averages of different profiles" },
-		{ { NULL }, { 0.5, 0.6 }, "the ranks gave it different weights" },
-		{ { NULL }, { 0, 0.6 }, "the ranks gave it different weights" },
+		{ { NULL, "slow" }, { 0 }, "the ranks did not all load the same profile at this step" },
+		{ { "ema", NULL }, { 0 }, "the ranks did not all load the same profile at this step" },
+		{ { "ema", "slow" }, { 0 }, "the ranks did not all load the same profile at this step" },
+		{ { NULL }, { 0.5, 0.6 }, "the ranks passed different values of weight=, which" },
+		{ { NULL }, { 0, 0.6 }, "the ranks passed different values of weight=, which" },
 	};
 	uint64_t numbers[2];
 

@@ -110,7 +110,7 @@ START_TEST(without_a_section_profiles_must_be_named)
 
 	fake_trainer_init(&trainer, &host, "speech/net", fake_manifest(0, 1));
 	answer = fake_host_expect(&host, register_plainly(&trainer, NULL, 7), STATUS_EPROFILE);
-	ck_assert_msg(strstr(answer->error, "names no profiles") && strstr(answer->error, "'speech/net'") &&
+	ck_assert_msg(strstr(answer->error, "no profiles were given") && strstr(answer->error, "'speech/net'") &&
 	              strstr(answer->error, "[model PATTERN]"), "%s", answer->error);
 	vision.profiles[0] = '\0';
 	trainer.model = "vision/net";
@@ -155,7 +155,7 @@ START_TEST(a_memory_limit_below_what_is_in_use_refuses_what_is_new)
 	reconfigure();
 	ck_assert_uint_eq(host.event_count, events + 1);
 	ck_assert_msg(strstr(host.event, "memory-max is 4096 bytes now, and the models use ") &&
-	              strstr(host.event, "they stay"), "%s", host.event);
+	              strstr(host.event, "existing models are kept"), "%s", host.event);
 	/* What is there goes on. */
 	fake_trainer_fill(&trainer, 0, 3);
 	fake_host_expect(&host, fake_trainer_push(&trainer, 1, 0, true), 0);
@@ -203,7 +203,7 @@ START_TEST(the_number_of_segments_is_bounded)
 	fake_trainer_init(&second, &host, "second", fake_manifest(0, 1));
 	fake_trainer_join(&trainer);
 	ck_assert_str_eq(fake_host_expect(&host, fake_trainer_register(&second), STATUS_ELIMIT)->error,
-	                 "model 'second' needs 5 segments (one, 3 slots, 1 ranks), but 4 of 9 (segments-max) are left: remove "
+	                 "model 'second' needs 5 shared memory segments (for 3 versions and 1 ranks), but only 4 of 9 (segments-max) are left: remove "
 	                 "a model with 'emactl remove MODEL', or raise segments-max (under systemd it is at most 7168)");
 	host.settings.segment_count_max = 10;
 	reconfigure();
@@ -212,11 +212,11 @@ START_TEST(the_number_of_segments_is_bounded)
 	/* Slots of other profiles are made before the old ones go. */
 	number = fake_profiles_set(&host, "first", profiles, 1000);
 	ck_assert_str_eq(fake_host_expect(&host, number, STATUS_ELIMIT)->error,
-	                 "model 'first' needs 8 segments (one, 3 slots, 1 ranks, and its old slots meanwhile), but 5 of 10 "
+	                 "model 'first' needs 8 shared memory segments (for 3 versions and 1 ranks, plus its previous EMA), but only 5 of 10 "
 	                 "(segments-max) are left: remove a model with 'emactl remove MODEL', or raise segments-max (under systemd it is at most 7168)");
 	host.settings.segment_count_max = 7;
 	reconfigure();
-	ck_assert_str_eq(host.event, "segments-max is 7 now, and the models take 10: they stay, and new ones are refused until "
+	ck_assert_str_eq(host.event, "segments-max is 7 now, and the models take 10: existing models are kept, and new ones are refused until "
 	                 "'emactl remove' has made room");
 	/* Those that are there get all that they were promised. */
 	fake_host_gone(&host, trainer.peer);
@@ -242,9 +242,9 @@ START_TEST(stages_that_are_files_are_for_the_daemon_s_own_user_and_root)
 	host.uid = 1000;
 	fake_trainer_registered(&trainer, fake_trainer_register(&trainer));
 	ck_assert_str_eq(fake_host_expect(&host, fake_trainer_attach(&trainer), -EACCES)->error,
-	                 "a trainer of uid 1000 may not attach to a daemon of uid 990 whose segments are files in "
-	                 "'/dev/shm/emad' (segments-dir): their size cannot be sealed, and a trainer that cuts a stage short kills the "
-	                 "daemon. Run both as the same user, or the daemon as a systemd service without segments-dir");
+	                 "a trainer of uid 1000 cannot use a daemon of uid 990 that keeps its shared memory in "
+	                 "'/dev/shm/emad' (segments-dir), because it could crash that "
+	                 "daemon. Run both as the same user, or run the daemon as a systemd service without segments-dir");
 	ck_assert_uint_eq(host.segment_count, 1 + 3);
 	host.uid = -1;
 	fake_host_expect(&host, fake_trainer_attach(&trainer), -EACCES);
@@ -316,7 +316,7 @@ START_TEST(fewer_waits_refuse_the_next_and_not_those_that_are_there)
 	host.settings.waiting_bytes_max = 10;
 	reconfigure();
 	ck_assert_msg(strstr(fake_host_expect(&host, fake_view(&host, 501, "net", NULL, 9, 5000), STATUS_EBUSY)->error,
-	                     "and 10 (waiting-memory-max) may") != NULL, "waiting-memory-max is not named");
+	                     "the limit is 10 (waiting-memory-max)") != NULL, "waiting-memory-max is not named");
 	fake_host_wait(&host, 6000);
 	fake_host_expect(&host, first, STATUS_ENOVERSION);
 }
@@ -370,7 +370,7 @@ START_TEST(requests_of_a_refused_class_are_answered_with_the_key_to_change)
 			answer = fake_host_expect(&host, fake_query(&host, rows[i].operation, rows[i].access > ACCESS_OPEN &&
 			                          rows[i].operation != OP_STATUS && rows[i].operation != OP_LIST ? "net" : NULL),
 			                          denies ? -EACCES : 0);
-			snprintf(part, sizeof part, "uid 0 may not %s ('%s'", access_name(rows[i].access),
+			snprintf(part, sizeof part, "uid 0 lacks %s permission, which '%s'", access_name(rows[i].access),
 			         message_operations[rows[i].operation].name);
 			ck_assert_msg(!denies || strstr(answer->error, part), "%s", answer->error);
 			snprintf(part, sizeof part, "%s-users=", access_name(rows[i].access));

@@ -98,7 +98,7 @@ START_TEST(waits_no_longer_than_a_moment_and_tells_what_is_left)
 	service_tell_lost(host.service);
 	ck_assert_int_eq((int)host.event_kind, EVENT_SNAPSHOT_LEFT);
 	ck_assert_uint_eq(host.event_step, 5);
-	ck_assert_msg(strstr(host.event, "net: step 5 of rank 0 was accepted and is in no average yet"), "%s", host.event);
+	ck_assert_msg(strstr(host.event, "net: step 5 of rank 0 was accepted, but not averaged before shutdown"), "%s", host.event);
 	ck_assert_uint_eq(host.complaint_count, 0);
 }
 END_TEST

@@ -195,14 +195,14 @@ START_TEST(a_voter_who_is_missing_is_named)
 	push(2, 1);
 	vote(0, 1, NULL, 0);
 	ck_assert_ptr_nonnull(strstr(fake_host_expect(&host, fake_query(&host, OP_SHOW, "net"), 0)->body,
-	                             "\"waits_for\":\"voter 1 to agree to step 1\""));
+	                             "\"waits_for\":\"voter 1 to confirm step 1\""));
 	flush = fake_trainer_flush(&trainer, 1000);
 	reserve = fake_trainer_reserve(&trainer, 1000);
 	fake_host_wait(&host, 1000);
 	ck_assert_ptr_nonnull(strstr(fake_host_expect(&host, flush, STATUS_ETIMEOUT)->error,
-	                             "step 1 of 'net' still waits for voter 1"));
+	                             "step 1 of 'net' is still waiting for voter 1"));
 	ck_assert_ptr_nonnull(strstr(fake_host_expect(&host, reserve, STATUS_EBUSY)->error,
-	                             "step 1 waits for voter 1 to agree to it"));
+	                             "step 1 is waiting for voter 1 to confirm it"));
 }
 END_TEST
 
@@ -231,7 +231,7 @@ START_TEST(a_tensor_that_a_voter_leaves_out_keeps_its_average)
 			vote(1, step, NULL, 0);
 		ck_assert_uint_eq(newest_step(), step);
 		ck_assert_float_eq(fake_average(&host, "net", NULL), step == 2 ? 1 : 2);
-		ck_assert_int_eq(strstr(host.event, "tensor 'w' kept the old average") != NULL, true);
+		ck_assert_int_eq(strstr(host.event, "tensor 'w' was skipped") != NULL, true);
 	}
 }
 END_TEST
@@ -245,9 +245,9 @@ START_TEST(a_single_voter_is_the_process_of_rank_0)
 	push(1, 0);
 	flush = fake_trainer_flush(&trainer, 1000);
 	fake_host_wait(&host, 1000);
-	ck_assert_ptr_nonnull(strstr(fake_host_expect(&host, flush, STATUS_ETIMEOUT)->error, "still waits for rank 0 (pid "));
+	ck_assert_ptr_nonnull(strstr(fake_host_expect(&host, flush, STATUS_ETIMEOUT)->error, "still waiting for rank 0 (pid "));
 	fake_host_gone(&host, trainer.peer);
-	ck_assert_ptr_nonnull(strstr(host.event, "its trainers have gone before rank 0 (pid "));
+	ck_assert_ptr_nonnull(strstr(host.event, "its trainers exited before rank 0 (pid "));
 }
 END_TEST
 
@@ -258,7 +258,7 @@ START_TEST(without_trainers_nobody_waits_for_votes)
 	push(2, 0);
 	vote(0, 2, NULL, 0);
 	fake_host_gone(&host, trainer.peer);
-	ck_assert_ptr_nonnull(strstr(host.event, "step 2 was dropped: its trainers have gone before voter 1"));
+	ck_assert_ptr_nonnull(strstr(host.event, "step 2 was dropped: its trainers exited before voter 1"));
 	ck_assert_uint_eq(newest_step(), 1);
 }
 END_TEST

@@ -68,7 +68,7 @@ START_TEST(a_view_gives_up_in_time_and_says_what_there_is)
 	waits(number);
 	fake_host_wait(&host, 1);
 	ck_assert_str_eq(fake_host_expect(&host, number, STATUS_ETIMEOUT)->error,
-	                 "no version of step 11 or later came in time: the newest version of 'net' holds step 10");
+	                 "timed out waiting for step 11 or later: 'net' is at step 10");
 	number = fake_view(&host, 50, "net", NULL, 11, 0);
 	fake_host_wait(&host, 0);
 	fake_host_expect(&host, number, STATUS_ETIMEOUT);
@@ -134,7 +134,7 @@ START_TEST(a_flush_waits_until_all_is_decided)
 	number = fake_trainer_flush(&trainer, 5000);
 	fake_host_wait(&host, 5000);
 	ck_assert_str_eq(fake_host_expect(&host, number, STATUS_ETIMEOUT)->error,
-	                 "1 push of rank 0 of 'net' still waits: the newest version holds step 10");
+	                 "timed out with 1 push of rank 0 of 'net' still queued; the EMA is at step 10");
 }
 END_TEST
 
@@ -154,7 +154,7 @@ START_TEST(a_reserve_waits_for_a_stage)
 	number = fake_trainer_reserve(&trainer, 5000);
 	fake_host_wait(&host, 50);
 	answer = fake_host_expect(&host, late, STATUS_EBUSY);
-	ck_assert_msg(strstr(answer->error, "all 2 stages of rank 0 of 'net'") != NULL, "%s", answer->error);
+	ck_assert_msg(strstr(answer->error, "all 2 staging buffers of rank 0 of 'net'") != NULL, "%s", answer->error);
 	waits(number);
 	fake_host_apply(&host);
 	ck_assert_uint_eq(fake_host_expect(&host, number, 0)->reply.stage, 0);
@@ -172,7 +172,7 @@ START_TEST(a_push_that_comes_behind_the_next_one_s_reserve_is_not_taken)
 	fake_trainer_fill(&trainer, 0, 2);
 	trainer.sequence = given_up - 1;
 	answer = fake_host_expect(&host, fake_trainer_push(&trainer, 1, 0, false), STATUS_ETIMEOUT);
-	ck_assert_msg(strstr(answer->error, "no longer waits for it"), "%s", answer->error);
+	ck_assert_msg(strstr(answer->error, "arrived after the trainer's later request"), "%s", answer->error);
 	fake_host_expect(&host, fake_trainer_push(&trainer, 2, 0, true), 0);
 	/* Once a later one is answered, without a reserve before it, it is the same; steps are looked at first. */
 	trainer.sequence += 2;
@@ -209,7 +209,7 @@ START_TEST(only_so_many_may_wait)
 	first = fake_view(&host, 50, "net", NULL, 11, 5000);
 	fake_view(&host, 51, "net", NULL, 11, 5000);
 	ck_assert_str_eq(fake_host_expect(&host, fake_view(&host, 52, "net", NULL, 11, 5000), STATUS_EBUSY)->error,
-	                 "2 requests wait already, and 2 (waiting-max) may: try again later");
+	                 "the daemon is busy: 2 requests are waiting already, and the limit is 2 (waiting-max): try again later");
 	push_begin(&trainer, 11, 1);
 	fake_host_expect(&host, first, 0);
 	waits(fake_view(&host, 52, "net", NULL, 12, 5000));
@@ -353,7 +353,7 @@ START_TEST(models_end_at_their_limit)
 	(void)joined();
 	other.model = "other";
 	ck_assert_str_eq(fake_host_expect(&host, fake_trainer_register(&other), STATUS_ELIMIT)->error,
-	                 "1 models are the limit of 1 (models-max): remove one with 'emactl remove MODEL', or raise "
+	                 "there are 1 models, and the limit is 1 (models-max): remove one with 'emactl remove MODEL', or raise "
 	                 "models-max");
 }
 END_TEST

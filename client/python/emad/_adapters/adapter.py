@@ -11,7 +11,7 @@ import torch
 from .._client import Client, Exported
 from .._ema.engine import Engine
 from .._ema.score_feed import Row
-from .._scores import Lower
+from .._scores import Lower, by_name
 from .._warn import UsageWarning, warn
 
 Self = TypeVar("Self", bound="Adapter")
@@ -100,7 +100,7 @@ class Adapter:
             lower: Whether lower values are better, as for ``emad.View.score``.
             **named: Further metrics.
         """
-        self._engine.score({**(scores or {}), **named}, profile, lower)
+        self._engine.score(by_name(scores, named), profile, lower)
         self._on_result()
 
     def new_scores(self) -> list[Row]:
@@ -164,7 +164,10 @@ class Adapter:
             )
             if is_overridden:
                 own["_uncalled"] = tuple(other for other in self._uncalled if other != name)
-                advice = "Give the decays as schedule= (`emactl explain` lists them), or write your own avg_fn for AveragedModel"
+                advice = (
+                    "Pass the decays as schedule= (`emactl explain --list` lists them), or write your own avg_fn for "
+                    "AveragedModel"
+                )
                 warn(
                     f"{type(self).__name__}.{name} is overridden, but has no effect on the EMA, which the daemon "
                     f"computes. {advice}",

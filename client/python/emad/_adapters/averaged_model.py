@@ -102,8 +102,8 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         if schedule is None:
             if is_spread(unwrap(model)):
                 raise TypeError(
-                    f"the averaging function is {function!r}: the daemon, which averages a sharded model, cannot run it; give "
-                    "emad.torch.ema(decay), emad.torch.swa() or a schedule's specification ('emactl explain' lists them)"
+                    f"a sharded model cannot use the custom averaging function {function!r}: pass "
+                    "emad.torch.ema(decay), emad.torch.swa() or a schedule string ('emactl explain --list' lists them)"
                 )
             assert callable(function)
             self._own = OwnFunction(

@@ -48,9 +48,7 @@ def schedule_of(function: str | Callable[..., Any] | None) -> str | None:
     if isinstance(function, str):
         return function
     if not callable(function):
-        raise TypeError(
-            f"the averaging function is {function!r}; a function, or a schedule's specification is accepted"
-        )
+        raise TypeError(f"the averaging function is {function!r}; expected a function or a schedule string")
     factory = getattr(function, "__qualname__", "").partition(".")[0]
     if getattr(function, "__module__", None) != "torch.optim.swa_utils" or factory not in _TORCH_FACTORIES:
         return None

@@ -379,7 +379,7 @@ class EMAModel(LateAdapter):
             hook(_unregistered[self])
 
     def _start(self) -> Engine:
-        raise NoModelError("an EMAModel registers with the daemon at its first step(); call this after that")
+        raise NoModelError("this EMAModel has not started yet: call this after its first step()")
 
     def _follow(self, parameters: Sequence[torch.Tensor]) -> None:
         """Registers the EMA with the daemon, or adapts it to changed parameters or settings.
@@ -401,7 +401,8 @@ class EMAModel(LateAdapter):
             self._trained = trained
             if self._options.own_schedule and trained.specification != before.specification:
                 warn(
-                    f"beside schedule='{self._options.own_schedule}' it has no effect to assign decay or the warm-up",
+                    "assigning the decay or the warm-up has no effect, because "
+                    f"schedule='{self._options.own_schedule}' is given",
                     UsageWarning,
                 )
         local = self._local
@@ -542,7 +543,7 @@ def _names_in(module: torch.nn.Module | None, parameters: Sequence[torch.Tensor]
         return None
     known = {id(parameter): name for name, parameter in named_parameters_in(unwrap(module))}
     if not known.keys() >= set(map(id, parameters)):
-        raise ValueError("module= does not have all of the parameters")
+        raise ValueError("some of the parameters do not belong to the model passed as module=")
     names = canonical_names(known.values())
     return [names[known[id(parameter)]] for parameter in parameters]
 

@@ -364,7 +364,8 @@ class EMA(LateAdapter, torch.nn.Module):
     def __setattr__(self, name: str, value: Any) -> None:
         if name in _FIXED and self._started is not None:
             raise AttributeError(
-                f"{name} belongs to the schedule of '{self.name}': change it with `emactl profile set`"
+                f"{name} cannot be assigned after the EMA '{self.name}' has started: change its schedule with `emactl "
+                "profile set`"
             )
         if name == "ema_model":
             object.__setattr__(self, name, value)  # Bypass nn.Module, which would register it as a submodule.

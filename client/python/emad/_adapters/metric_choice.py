@@ -91,7 +91,7 @@ class MetricChoice:
             self._stored.add(name)
             return True
         if self._limit_warning.take():
-            text = f"'{name}' and later metrics are not stored, because a run keeps {_NAME_COUNT_MAX}"
+            text = f"'{name}' and later metrics are not stored, because a run keeps at most {_NAME_COUNT_MAX}"
             warn(f"{text}: choose them with metrics=", MetricWarning)
         return False
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import math
+import shlex
 import weakref
 from collections.abc import Iterable, Mapping
 from typing import Any
@@ -49,7 +50,10 @@ class _Decay(float):
 
     def __call__(self, updates: float) -> float:
         if self._schedule is not None:
-            raise TypeError(f"the decays are those of the schedule: `emactl explain {self._schedule}` lists them")
+            raise TypeError(
+                f"decay(n) is not available with schedule=: `emactl explain {shlex.quote(self._schedule)}` lists the "
+                "decays"
+            )
         return float(self) * (1 - math.exp(-updates / self._tau))
 
 
@@ -193,7 +197,7 @@ class ModelEMA(ModuleAverage):
         decay = self._decay if own is None else decay_of(own)
         if decay is None:
             raise AttributeError(
-                f"the schedule '{own}' has no decay of its own: `emactl explain` lists the decay of each update"
+                f"the schedule '{own}' has no fixed decay: `emactl explain` lists the decay of each update"
             )
         return _Decay(decay, self.tau, own)
 
@@ -286,9 +290,9 @@ class ModelEMA(ModuleAverage):
         self._engine.reconfigure(state=state)
         if state.updates and self._has_lost_teacher(state):
             warn(
-                f"'{self.name}': the state has no EMA of the frozen child 'teacher_model', as distributed checkpoints "
-                "never do, so that may restart from the model's values. If the child changes during training, as "
-                "BatchNorm does in training mode, give it another name",
+                f"'{self.name}': the loaded state has no EMA of the frozen submodule 'teacher_model' (distributed "
+                "checkpoints omit it), so its EMA may restart from the model's values. If that submodule changes "
+                "during training, as BatchNorm does, rename it",
                 ResumeWarning,
             )
 
@@ -321,7 +325,7 @@ class ModelEMA(ModuleAverage):
         texts = [f"{key}={value!r}".removesuffix(".0") for key, (value, default) in given.items() if value != default]
         if ignored := [text for text in texts if text not in pairs]:
             warn(
-                f"beside schedule='{own}' there is no effect of {', '.join(ignored)}: write it into the schedule",
+                f"ignoring {', '.join(ignored)}, because schedule='{own}' is given: write it into the schedule",
                 UsageWarning,
             )
         return Schedule(own)

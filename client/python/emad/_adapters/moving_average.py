@@ -190,9 +190,9 @@ class ExponentialMovingAverage(Adapter):
         """
         stored = self.collected_params
         if stored is None:
-            raise RuntimeError("there is nothing to restore: call store() before")
+            raise RuntimeError("there is nothing to restore: call store() first")
         chosen = self._chosen(parameters)
-        self._check_shapes(stored, chosen, "what was stored")
+        self._check_shapes(stored, chosen, "the stored parameters")
         self._reshard()
         write_weights(chosen, stored)
 
@@ -322,17 +322,15 @@ class ExponentialMovingAverage(Adapter):
         if len(alive) < len(self._names):
             gone = len(self._names) - len(alive)
             raise ValueError(
-                f"{gone} of the {len(self._names)} parameters do not exist any more: give the parameters, or keep "
-                "the model"
+                f"{gone} of the {len(self._names)} parameters were garbage-collected: pass the parameters, or keep a "
+                "reference to the model"
             )
         return alive
 
     def _as_many(self, given: Iterable[Any], what: str) -> list[Any]:
         found = list(given)
         if len(found) != len(self._names):
-            raise ValueError(
-                f"there are {len(found)} {what}; the average is one of {len(self._names)}: {self._engine.advice()}"
-            )
+            raise ValueError(f"got {len(found)} {what}, but the EMA has {len(self._names)}: {self._engine.advice()}")
         return found
 
 
@@ -365,7 +363,7 @@ def _names_of(parameters: Sequence[torch.nn.Parameter], module: torch.nn.Module 
     known = {id(parameter): name for name, parameter in named_parameters_in(unwrap(module))}
     for index, parameter in enumerate(parameters):
         if id(parameter) not in known:
-            raise ValueError(f"parameter {index} of {len(parameters)} is none of the module's")
+            raise ValueError(f"parameter {index} of {len(parameters)} does not belong to the model passed as module=")
     names = canonical_names(known.values())
     return [names[known[id(parameter)]] for parameter in parameters]
 

@@ -24,7 +24,7 @@ _log = logging.getLogger("emad")
 _PATIENCE_SECONDS = 1.0  # How long close() waits. A full, read-only or missing disk fails within this time.
 _FIRST_POLL_SECONDS = 0.002
 _POLL_SECONDS = 0.5
-_ADVICE = "'emactl checkpoint' tries at once"
+_ADVICE = "run 'emactl checkpoint' to retry now"
 # These errors mean that the daemon is gone or is an older release.
 _NO_ANSWER = (Error, OSError, LookupError, ValueError)
 

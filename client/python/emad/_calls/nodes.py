@@ -154,7 +154,9 @@ def _open_common(clients: Sequence[Connection], wish: Wish, timeout: float | Non
                 if wish.step is not None:
                     raise
                 if time.monotonic() >= deadline:
-                    raise EmadTimeoutError(f"the daemons had no step in common in {seconds:g} s: {error}") from error
+                    raise EmadTimeoutError(
+                        f"timed out after {seconds:g} s waiting for a step that all nodes' daemons have: {error}"
+                    ) from error
                 # Training moved on, and some daemon freed this step before all of them had opened it. Next time, wait
                 # for a future step: twice as far ahead as training has advanced since the previous attempt.
                 first, before = latest + 2 * max(1, latest - before), latest
@@ -241,7 +243,7 @@ def _open(nodes: _Nodes, parts: _Parts, wish: Wish, step: int, opened: list[View
     )
     if any(view.version != head.version for view, head in zip(views, heads)):
         _close(views)
-        raise RevokedError(f"step {step} of '{wish.model}' was replaced meanwhile")
+        raise RevokedError(f"step {step} of '{wish.model}' was replaced while it was being opened: try again")
     # warn_differences() warns about daemons that lag behind. If `step` is the highest step in `newest`, all daemons
     # have reached it by now, so do not pass the steps that they had earlier.
     steps = newest if step < max(newest, default=0) else [step] * len(heads)
@@ -259,7 +261,7 @@ def _check_together(clients: Sequence[Connection], views: Sequence[View]) -> Non
     launches: dict[str | None, Connection] = {}
     for client, view, mark in zip(clients, views, marks):
         if UNFINISHED in view.metadata:
-            raise RevokedError(f"{client.url} is taking over '{view.model}' in another layout")
+            raise RevokedError(f"{client.url} is still resharding '{view.model}': try again after its next update")
         if mark.get("id") != marks[0].get("id"):
             raise ManifestError(
                 f"{client.url} has a different run of '{view.model}' than {clients[0].url}: one of them started a new run without the "
@@ -273,7 +275,7 @@ def _check_together(clients: Sequence[Connection], views: Sequence[View]) -> Non
     if len(launches) > 1:
         one, other, *_ = launches.values()
         raise ManifestError(
-            f"{other.url} has a shard of a different launch than {one.url}: two jobs have continued this run separately"
+            f"the shards at {other.url} and {one.url} cannot be joined: two jobs have continued this run separately"
         )
 
 
@@ -326,7 +328,7 @@ class _Parts:
             _check_whole([box for _, _, box in held[tensor]], f"{urls}{missing}")
             self.boxes[tensor] = [(self.order.index(index), name, box) for index, name, box in held[tensor]]
         if missing and wish.tensors is None:  # the missing node may be the only one to hold some tensors
-            raise ManifestError(f"the average '{wish.model}' is not complete at {urls}{missing}")
+            raise ManifestError(f"the EMA '{wish.model}' is not complete at {urls}{missing}")
         self._elements = None if wish.module is None else _elements_of(wish.module, self.boxes)
 
     def witness(self, index: int) -> list[str]:
@@ -354,7 +356,11 @@ class _Parts:
         if all(len(shards) == mark.get("shards") for mark in marks):  # any missing nodes are only replicas
             return ""
         missing = sorted(set(range(count)) - {mark.get("node") for mark in marks})
-        return f": it lies on {count} nodes, and the daemon of node {missing[0]} is not among them" if missing else ""
+        return (
+            f": it is sharded over {count} nodes, and the daemon of node {missing[0]} is not among them"
+            if missing
+            else ""
+        )
 
 
 def _check_whole(boxes: Sequence[NodeBox], where: str) -> None:
@@ -364,7 +370,10 @@ def _check_whole(boxes: Sequence[NodeBox], where: str) -> None:
         raise ManifestError(f"tensor '{tensor}' has several shapes: {sorted({box.shape for box in boxes})} at {where}")
     gap = gap_in(shape, tuple((box.offset, box.extent) for box in boxes))
     if gap is not None:
-        raise ManifestError(f"{NodeBox(tensor, shape, *gap).name} of the average is at none of {where}")
+        raise ManifestError(
+            f"the EMA's shard {NodeBox(tensor, shape, *gap).name} is missing from {where}: pass the daemons of all "
+            "nodes"
+        )
 
 
 def _choose(tensors: list[str], wish: Wish) -> list[str]:
@@ -376,7 +385,7 @@ def _choose(tensors: list[str], wish: Wish) -> list[str]:
         found = [text] if text in tensors else [name for name in tensors if fnmatch.fnmatchcase(name, text)]
         if not found:
             nearest = difflib.get_close_matches(text, tensors, 1, 0)
-            hint = f"; the nearest is '{nearest[0]}'" if nearest else ""
+            hint = f"; did you mean '{nearest[0]}'?" if nearest else ""
             raise error_from(-errno.ENOENT, "ENOENT", f"model '{wish.model}' has no tensor '{text}'{hint}")
         chosen.update(dict.fromkeys(found))
     return list(chosen)

@@ -62,7 +62,8 @@ def report_cost(client: Connection, model: str, interval: int) -> None:
         shown = client.show(model)
         if any(";copy=*;" in profile["specification"] for profile in shown["profiles"] if profile["name"] in LENGTHS):
             warn(
-                f"'{model}': posthoc= has nothing to tune: the daemon only copies, as with an avg_fn of your own",
+                f"'{model}': posthoc= cannot be used with a custom avg_fn, or with a schedule that only copies the "
+                "weights",
                 UsageWarning,
             )
         size = sum(profile["image_bytes"] for profile in shown["profiles"] if profile["name"] in LENGTHS)

@@ -44,7 +44,7 @@ def open_view(
 
     def all_gather(mine: Any) -> list[Any]:
         every: list[Any] = [None] * torch.distributed.get_world_size(group)
-        with warn_if_slow("the view", lambda: "other processes of its group, which have to open it, too"):
+        with warn_if_slow("the view", lambda: "the other ranks of its process group, which must open it too"):
             torch.distributed.all_gather_object(every, mine, group=group)
         return every
 
@@ -53,7 +53,7 @@ def open_view(
         choice: _Choice = all_gather(chooser and chooser.choose())[0]
         if choice.error:
             own_failure = chooser and chooser.failure
-            raise own_failure or Error(f"the first process could not open the average: {choice.error}")
+            raise own_failure or Error(f"rank 0 could not open the EMA: {choice.error}")
         arguments: dict[str, Any] = {**wish, "min_step": None, "step": choice.step, "timeout": choice.seconds}
         view, failure = None, None
         try:
@@ -72,7 +72,7 @@ def open_view(
             if has_failed_for_good:
                 raise failure or Error(f"rank {rank} could not open step {choice.step}: {one.error}")
         if choice.is_last:
-            raise RevokedError(f"step {choice.step} was replaced meanwhile")
+            raise RevokedError(f"step {choice.step} was replaced while it was being opened: try again")
 
 
 class _Chooser:

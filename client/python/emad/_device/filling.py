@@ -68,8 +68,8 @@ class Filling:
             push.snapshot.release()
             if not is_whole:
                 raise ChangedError(
-                    f"the weights of step {push.step} were changed before they had been copied, so they are left out: call "
-                    "fence() before changing weights, or allow a larger device_buffer"
+                    f"the weights of step {push.step} were changed before they had been copied, so this update is "
+                    "skipped: call fence() before changing weights, or allow a larger device_buffer"
                 )
             push.copy.finish()
             return 0

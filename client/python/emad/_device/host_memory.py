@@ -180,7 +180,7 @@ class HostMemory:
                 return None
             self._pinned = {}
             _log.warning(
-                "'%s': %s does not lock the pages of shared memory: pushes are copied twice, by way of pinned memory",
+                "'%s': %s cannot pin shared memory, so each update makes an extra copy through pinned memory",
                 self._stages.model,
                 self._device.type,
             )

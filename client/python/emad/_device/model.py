@@ -161,11 +161,16 @@ class Snapshots:
                     self._parts.append(Gathered(device, sources, indices, layout, tensors))
                     self.report += f"\n{device}: {need} bytes hold a copy of the weights"
                     if device_buffer == "auto" and need > _FULL_BYTES_MAX:
-                        self.report += f"; with optimizer=, and nothing else changing them, at least {need - _PASSING_BYTES} bytes are saved"
+                        self.report += (
+                            f"; passing optimizer= would save at least {need - _PASSING_BYTES} bytes, if only the "
+                            "optimizer changes the weights"
+                        )
                 else:
                     passing = Passing(device, sources, indices, layout, tensors, byte_count=room, buffers=buffers)
                     self._parts.append(passing)
-                    self.report += f"\n{device}: the weights, {need} bytes, pass through {passing.byte_count} bytes"
+                    self.report += (
+                        f"\n{device}: {need} bytes of weights are copied through a buffer of {passing.byte_count} bytes"
+                    )
 
     @property
     def read_later(self) -> list[int]:
@@ -214,8 +219,8 @@ def check_device_buffer(given: Any) -> str | int:
         byte_count = operator.index(given)
     except TypeError:
         raise TypeError(
-            f"device_buffer is {given!r}; 'auto', a number of bytes or a size such as '2G' is accepted"
+            f"device_buffer is {given!r}; expected 'auto', a number of bytes or a size such as '2G'"
         ) from None
     if byte_count < 0:
-        raise ValueError(f"device_buffer is {byte_count}; it is a number of bytes, 0 for none")
+        raise ValueError(f"device_buffer is {byte_count}; it must be a number of bytes, or 0 for no buffer")
     return byte_count

@@ -218,7 +218,7 @@ class DevicePusher:
         deadline = None if timeout is None else time.monotonic() + timeout
         while self._stages.settle(SLICE_SECONDS) == _abi.EMAD_ETIMEOUT:
             if deadline is not None and time.monotonic() >= deadline:
-                raise TimeoutError(f"the latest weights have not been handed over in {timeout:g} s")
+                raise TimeoutError(f"timed out after {timeout:g} s while sending the latest weights to the daemon")
         self._abandon()
 
     def close(self) -> None:

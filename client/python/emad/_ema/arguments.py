@@ -11,7 +11,7 @@ import torch
 
 def refusal(value: Any, what: str, accepted: str) -> TypeError:
     """Returns a TypeError for the argument named `what`. `accepted` describes its valid values."""
-    return TypeError(f"{what} is {_text_of(value)}; {accepted} is accepted{_meant(value)}")
+    return TypeError(f"{what} is {_text_of(value)}; expected {accepted}{_meant(value)}")
 
 
 def number(value: Any, what: str) -> float:
@@ -27,14 +27,14 @@ def name_of(value: Any) -> str | None:
         return value
     if isinstance(value, os.PathLike):
         return str(os.fspath(value))
-    raise refusal(value, "name", "a text such as 'run42/net'")
+    raise refusal(value, "name", "a string such as 'run42/net'")
 
 
 def device_of(value: Any) -> Any:
     try:
         return None if value is None else torch.device(value)
     except (TypeError, RuntimeError):
-        raise refusal(value, "device", "one such as 'cpu'") from None
+        raise refusal(value, "device", "a device such as 'cpu'") from None
 
 
 def _text_of(value: Any) -> str:
@@ -56,7 +56,7 @@ def _meant(value: Any) -> str:
     if isinstance(value, (str, os.PathLike)):
         return f": to name the EMA, pass name={str(value)!r}"
     if isinstance(value, Real):
-        return f": a decay is given as decay={value}, to AveragedModel as avg_fn=emad.torch.ema({value})"
+        return f": pass a decay as decay={value}, or to AveragedModel as avg_fn=emad.torch.ema({value})"
     if isinstance(value, torch.nn.Module):
-        return ": the model is the first argument of averages, and callbacks find it themselves"
-    return ": the optimizer is given as optimizer=" if hasattr(value, "step") else ""
+        return ": pass the model as the first argument of an EMA class; callbacks take no model"
+    return ": pass the optimizer as optimizer=" if hasattr(value, "step") else ""

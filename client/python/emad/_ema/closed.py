@@ -54,8 +54,12 @@ class LastVersion(NamedTuple):
                 # Accept that version too, because it is usually a checkpoint of this same EMA, loaded for evaluation.
                 if is_same or shown.get("provisional"):
                     if step < self.step or not is_same:
-                        text = f"only up to step {step} of {self.step}" if is_same else "as another job has loaded it"
-                        warn(f"'{self.name}': the daemon has this closed EMA {text}", DaemonWarning)
+                        text = (
+                            f"the daemon has it only up to step {step} of {self.step}"
+                            if is_same
+                            else "another job has since loaded other values into it"
+                        )
+                        warn(f"'{self.name}': this EMA is closed, and {text}", DaemonWarning)
                     return found
         text = f"this EMA is closed, and the daemon no longer has its version, step {self.step} of '{self.name}'"
         raise error_from(NoVersionError.code, NoVersionError.name, f"{text}: the run was removed or changed since")

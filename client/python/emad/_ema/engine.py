@@ -149,13 +149,13 @@ class Engine:
     def report(self) -> str:
         session = self.session
         if session.topology.follows:
-            return "averaged by the first process of DistributedDataParallel" + session.source.report()
+            return "averaged by rank 0 of DistributedDataParallel" + session.source.report()
         is_open = session.record.phase is Phase.PENDING and session.options.resume is None
         absent = "the existing run has other tensors" if session.has_name else "not registered until the next update"
         text = absent if session.trainer is None else session.trainer.report
         return (
             text
-            + ("; the weights with which training begins decide whether it does" if is_open else "")
+            + ("; it is resumed only if the model's weights belong to it" if is_open else "")
             + session.source.report()
         )
 
@@ -660,7 +660,7 @@ class Engine:
 
     def _check_open(self) -> None:
         if self.session.is_closed:
-            raise ClosedError(f"the trainer of '{self.session.name}' is closed")
+            raise ClosedError(f"the EMA '{self.session.name}' is closed")
 
     @entry
     def before_step(self, optimizers: Sequence[Any] = ()) -> None:

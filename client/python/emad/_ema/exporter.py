@@ -56,7 +56,7 @@ class Exporter:
         if topology.plan is not None and topology.has_other_nodes:
             is_renewed = link_of(session.client).timeout is None
             topology.plan.await_all("save()", updates, session.client.timeout, is_renewed)
-            topology.together(self._sync, "read its part of the average")
+            topology.together(self._sync, "read its shard of the EMA")
         self._sync()
         if topology.plan is None or topology.has_other_nodes:
             starts_new = resumer.prepare_read("use" if session.has_optimizer else "peek")
@@ -126,7 +126,7 @@ class Exporter:
         if runs.has_version(self._session, copy.state, score.step):
             self._give(score)
         else:
-            text = "the run does not have the loaded EMA yet, so its score is stored only with the next update"
+            text = "this score of the loaded EMA will be saved with the next update"
             warn(f"'{self._session.name}': {text}", MetricWarning)
 
     def _give(self, score: _Score) -> None:

@@ -39,7 +39,7 @@ def open_trainer(
     except OutOfMemoryError as error:
         doubt = str(error)
     opened = register(trained=in_sizes(made.sure, sizes))
-    text = "the training may run out of memory in its first step. What its optimizer keeps is guessed"
+    text = "training may run out of memory in its first step (the size of the optimizer state is an estimate)"
     warn(f"'{name}': {text}: {doubt}", DaemonWarning)
     return opened
 

@@ -182,7 +182,7 @@ class ModuleSource(WeightSource):
             # Warn only if the name has "weight" or "bias" in it. Other empty parameters can be intentional: some
             # modules keep one just to look up their own device.
             if parameter.numel() == 0 and any(word in name.rpartition(".")[2] for word in ("weight", "bias")):
-                advice = "if a library keeps its values elsewhere, they are not averaged"
+                advice = "it is not averaged. A library may have offloaded or sharded its values"
                 warn(f"parameter '{name}' of '{self.name}' has no elements: {advice}", ModelWarning)
                 break
 
@@ -190,8 +190,8 @@ class ModuleSource(WeightSource):
         is_shard = bool(self.placement) and torch.distributed.get_world_size() > 1
         if is_shard and (name := renumbered(shapes, [*map(name_of, self.places)])):
             raise ManifestError(
-                f"'{self.name}' is the EMA of one rank's shard, which has gained or lost '{name}'. With another "
-                "parallelism the same names are other layers. Restart with the former one, or pass resume='never'"
+                f"'{self.name}' is the EMA of one rank's shard, which has gained or lost '{name}', so the parallelism "
+                "seems to have changed. Restart with the previous parallelism, or pass resume='never'"
             )
 
     def reset(self) -> None:
@@ -466,4 +466,4 @@ def as_module_state(
 
 def left_out_report(left_out: Iterable[Place]) -> str:
     names = [f"{place.name} ({kind_text(place.table[place.key])})" for place in left_out]
-    return f"; as the model has it, and not averaged: {', '.join(names)}" if names else ""
+    return f"; taken from the model without averaging: {', '.join(names)}" if names else ""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import difflib
 import inspect
 import textwrap
 from collections.abc import Callable, Iterable, Mapping
@@ -20,6 +21,8 @@ from .resume.decision import Resume, Rewind
 Policy = Literal["block", "skip", "coalesce"]
 Weights = Mapping[str, torch.Tensor]
 Class = TypeVar("Class", bound=type)
+
+_DECAY_NAMES = ("decay", "beta", "ema_decay")  # EMA libraries differ in what they call the decay.
 
 
 @dataclasses.dataclass(frozen=True)
@@ -102,17 +105,37 @@ class Options:
         return (self.profiles or {}).get(self.profile, self.schedule)
 
 
+def _unknown_option(owner: type, key: str, options: list[str]) -> TypeError:
+    """Returns the error for an unknown keyword, with the nearest argument of the class or of its base classes."""
+    constructors = [vars(base)["__init__"] for base in owner.__mro__ if "__init__" in vars(base)]
+    parameters = [one for function in constructors for one in list(inspect.signature(function).parameters.values())[1:]]
+    own = [one.name for one in parameters if one.kind in (one.POSITIONAL_OR_KEYWORD, one.KEYWORD_ONLY)]
+    known = [name for name in dict.fromkeys([*own, *options]) if name != key]
+    synonyms = [name for name in _DECAY_NAMES if key in _DECAY_NAMES and name in known]
+    nearest = synonyms or difflib.get_close_matches(key, known, n=1, cutoff=0.7)
+    advice = f"did you mean '{nearest[0]}'?" if nearest else f"its options are {', '.join(known)}"
+    return TypeError(f"{owner.__name__}() got an unexpected keyword argument '{key}'; {advice}")
+
+
+def _check_profiles(profiles: object, main: str) -> None:
+    """The schedule of the main profile is not checked here, because it may be None."""
+    is_valid = isinstance(profiles, Mapping) and all(isinstance(profiles[key], str) for key in profiles if key != main)
+    if profiles and not is_valid:
+        raise TypeError(
+            f"profiles is {profiles!r}; expected a schedule string for each name, as in "
+            "profiles={'slow': 'constant:decay=0.999'}"
+        )
+
+
 def options_of(owner: object, given: Mapping[str, Any]) -> Options:
     """Checks the keyword options that a class was given. Raises TypeError or ValueError."""
     known = [field.name for field in dataclasses.fields(Options)]
     for key in given:
         if key not in known:
-            raise TypeError(
-                f"{type(owner).__name__}() got an unexpected keyword argument '{key}'; its options are "
-                f"{', '.join(known)}"
-            )
+            raise _unknown_option(type(owner), key, known)
     options = Options(**given)
     check_in_place(options.in_place)
+    _check_profiles(options.profiles, options.profile)
     for key, choices in (
         ("resume", (None, *get_args(Resume))),
         ("rewind", get_args(Rewind)),
@@ -123,10 +146,10 @@ def options_of(owner: object, given: Mapping[str, Any]) -> Options:
                 f"{key} is {getattr(options, key)!r}; it must be one of {', '.join(filter(None, choices))}"
             )
     if not isinstance(options.own_schedule, (str, type(None))):
-        raise TypeError(f"schedule is {options.own_schedule!r}; a text such as 'constant:decay=0.999' is accepted")
+        raise TypeError(f"schedule is {options.own_schedule!r}; expected a string such as 'constant:decay=0.999'")
     every: int | Literal["auto"] = "auto" if options.every == "auto" else whole_number(options.every, "every")
     if every != "auto" and every < 1:
-        raise ValueError(f"every is {every}; it must be at least 1, for every update, or 'auto'")
+        raise ValueError(f"every is {every}; it must be at least 1, or 'auto'")
     return dataclasses.replace(
         options,
         name=name_of(options.name),

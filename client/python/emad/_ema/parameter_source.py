@@ -134,14 +134,17 @@ class ParameterSource(WeightSource):
     def check_adaptable(self, shapes: Mapping[str, tuple[int, ...]]) -> None:
         if not self._are_named and shapes != {name: tuple(tensor.shape) for name, tensor in self.named().items()}:
             raise ManifestError(
-                f"the parameters of '{self.name}' were others, and without names nobody knows which have stayed: "
+                f"the parameters of '{self.name}' have changed, and cannot be matched because they have no names: "
                 f"{self.advice()}"
             )
 
     def advice(self) -> str:
         if self._are_named:
-            return f"{super().advice()}; give it module=, too"
-        return f"make a new {self.owner} with module=model, so that they have names, and copy the averages of those that remain into its shadow_params"
+            return f"{super().advice()}; also pass module="
+        return (
+            f"create a new {self.owner} with module=model, and copy the EMA values that you want to keep into its "
+            "shadow_params"
+        )
 
     def swap_in(self, target: Any, read: Read, swap: Swap) -> None:
         read(lambda view: swap.put(self._pairs(target, view)))

@@ -95,7 +95,7 @@ class Pusher:
             every.lower(1)
         elif every.is_teacher and session.topology.plan is not None:
             # Changing the interval of a sharded EMA would need a collective, so warn instead.
-            text = f"is read at nearly every step, but changes only at one in {before}: pass every=1"
+            text = f"is read at nearly every step, but updated only every {before} steps: pass every=1"
             self._teacher_warning.warn(f"'{session.name}' {text}", UsageWarning)
         if every.value < before:
             text = "'%s': using every=%d instead of %d, because of this job's schedules, settings or frequent reads"
@@ -260,7 +260,7 @@ class Pusher:
         """Whether a CUDA graph is being captured. An update cannot be part of a graph, so this warns once."""
         if not self.is_capturing():
             return False
-        text = "is not updated while a graph is recorded, nor when that is replayed: call update() after each replay"
+        text = "is not updated during CUDA graph capture or replay: call update() after each replay"
         self._capture_warning.warn(f"'{self._session.name}' {text}", UsageWarning)
         return True
 
@@ -305,7 +305,7 @@ class Pusher:
         has_restarted = trainer is not None and trainer.warn_if_restarted()
         if not has_restarted and self.trouble.warning.is_reported:
             _log.info(
-                "'%s' is averaged again, from update %d on", self._session.name, self._session.record.count.updates
+                "'%s': averaging has resumed at update %d", self._session.name, self._session.record.count.updates
             )
         self.trouble.end()
         if self.are_attributes_unsent:
@@ -496,7 +496,7 @@ def _advanced(count: Count, weight: float) -> Count:
     if weight == 1:
         return Count(count.updates + 1, count.extra, count.weight + 1, count.is_weighted, count.uncounted)
     if not 0 <= weight < math.inf:
-        raise ValueError(f"an update counts as a finite number of updates, not {weight}")
+        raise ValueError(f"an update's weight must be a finite number, not {weight}")
     is_whole = weight == int(weight) and weight < _STEPS_MAX
     steps = int(weight) if is_whole else 1
     extra = count.extra + max(steps - 1, 0)

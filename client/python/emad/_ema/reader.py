@@ -375,7 +375,7 @@ class Reader:
                 # The daemon had lost the run, and the trainer has registered again. The next update warns about that.
                 trainer.flush(timeout)
         except RefusedError as error:
-            warn(f"'{session.name}': {error}; the EMA continues without it", DaemonWarning)
+            warn(f"'{session.name}': {error}; the EMA continues without that update", DaemonWarning)
 
     def _flush_with_others(self, timeout: float | None) -> None:
         """Like _flush(), but if `timeout` is None, it waits longer for late ranks, which may be saving a checkpoint."""
@@ -391,7 +391,7 @@ class Reader:
                 break
             if time.monotonic() >= warning_due:
                 warning_due, ranks = math.inf, ", ".join(f"rank {rank}" for rank in late)
-                warn(f"'{session.name}' waits for {ranks}, up to {OTHERS_SECONDS:g} s", DaemonWarning)
+                warn(f"'{session.name}' is waiting for {ranks}, for up to {OTHERS_SECONDS:g} s", DaemonWarning)
         return self._flush(timeout)
 
     def _may_wait_for_peers(self) -> bool:

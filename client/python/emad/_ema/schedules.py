@@ -30,8 +30,8 @@ class Fixed:
 
 def fixed_error(average: Any, name: str, schedule: str = "SCHEDULE") -> AttributeError:
     return AttributeError(
-        f"{name} belongs to the schedule of '{average.name}', which was fixed at its start: change it with "
-        f"`emactl profile set {shlex.quote(average.name)} {average.profile}={schedule}`, or with Client.set_profiles"
+        f"{name} cannot be assigned after the EMA '{average.name}' has started: change its schedule with `emactl "
+        f"profile set {shlex.quote(average.name)} {average.profile}={schedule}`, or with Client.set_profiles"
     )
 
 
@@ -79,6 +79,9 @@ def phase_of(specification: str | None, every: int) -> int:
     plain = _library.text(specification.partition(";")[0], "schedule")
     _library.check(_library.load().emad_schedule_rhythm(plain, ctypes.byref(rhythm), ctypes.byref(rest)))
     if rhythm.value > 1 and rhythm.value % every:
-        text = f"needs the weights of one update in {rhythm.value}, which every={every} does not always copy"
+        text = (
+            f"updates once in {rhythm.value} steps, but every={every} skips some of those steps: choose a divisor of "
+            f"{rhythm.value}"
+        )
         warn(f"the schedule '{specification}' {text}", UsageWarning)
     return rest.value % every if rhythm.value > 1 else 0

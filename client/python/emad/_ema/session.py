@@ -212,7 +212,7 @@ class Session:
 
     def registered(self) -> EngineTrainer:
         if self.trainer is None or self.is_closed:
-            raise ClosedError(f"the trainer of '{self.name}' is closed")
+            raise ClosedError(f"the EMA '{self.name}' is closed")
         return self.trainer
 
     def show(self) -> dict[str, Any] | None:

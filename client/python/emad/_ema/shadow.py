@@ -101,7 +101,10 @@ class ShadowModel:
             needs_new_copy = mirror.module is None or mirror.is_other() or source.has_other_ties(mirror)
             if needs_new_copy:
                 if not is_supported():
-                    text = "emad cannot tell when the averaged module is read, so from now on every update waits for the daemon and fills it"
+                    text = (
+                        "emad cannot tell when the averaged module is read, so every update now refreshes it, which "
+                        "is slower"
+                    )
                     _log.warning("with PyTorch %s %s", torch.__version__, text)
                 self.fence()
                 # Tensors that are created in inference mode could not be written to outside of it.
@@ -247,8 +250,9 @@ class ShadowModel:
             name = canonical_name(place.name)
             if name not in own or own[name].shape != place.raw().shape:
                 raise ManifestError(
-                    f"the module is no average of '{source.name}': it has {'another' if name in own else 'no'} '{name}'. Change the model "
-                    f"itself, and make a new {source.owner} of it with name={source.name!r} and resume='adapt'"
+                    f"the module does not match the EMA '{source.name}': it has "
+                    f"{'a different' if name in own else 'no'} '{name}'. Change the model itself, and create a new "
+                    f"{source.owner} with name={source.name!r} and resume='adapt'"
                 )
         with self._as_trained(module):
             values = {self._session.options.profile: cpu_copy(source.seed_of(own))}

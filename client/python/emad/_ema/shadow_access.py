@@ -189,8 +189,8 @@ class ShadowAccess:
     def _warn_stale(self, error: Exception) -> None:
         trouble, self._failed_read = self._pusher.trouble, self._session.record.count.updates
         if not self.shadow.is_current and trouble.warning.take():
-            text = f"the averaged module of '{self._session.name}' is not of update {self._failed_read}"
-            warn(f"{text}, but an earlier one: {error}", DaemonWarning)
+            text = f"the averaged module of '{self._session.name}' could not be refreshed to update {self._failed_read}"
+            warn(f"{text}, and still has older values: {error}", DaemonWarning)
 
 
 def _wake(reference: weakref.ref[ShadowAccess], is_forward: bool = False) -> None:

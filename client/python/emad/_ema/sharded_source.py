@@ -262,8 +262,9 @@ class ShardedSource(WeightSource):
     def new_shadow(self, read: Read, device: torch.device | None, fence: Callable[[], None]) -> torch.nn.Module:
         if self.is_flat:
             raise TypeError(
-                f"'{self.name}' is spread over {self._plan.world} processes in flat parts, and such a module cannot be copied: "
-                "use average_parameters(model), or load the average into a model of your own with View.load_into(model)"
+                f"'{self.name}' is sharded over {self._plan.world} ranks as flat parameters, so its EMA is not "
+                "available as a module: use average_parameters(model), or load the EMA into another model with "
+                "View.load_into(model)"
             )
         return ShardedCopy(self.module, self._hooks, self.found.held, self.found.left_out, fence, device)
 

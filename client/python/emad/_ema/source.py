@@ -205,7 +205,7 @@ class WeightSource(abc.ABC):
 
     def untie(self, target: Any) -> Callable[[], None]:
         """Adds the formerly tied weights as separate tensors. Returns a function that undoes this."""
-        raise ManifestError(f"weights of '{self.name}' that were tied have become different ones: {self.advice()}")
+        raise ManifestError(f"tied weights of '{self.name}' are no longer tied: {self.advice()}")
 
     def completed(self, view: Tensors, dropped: Callable[[], Collection[str]]) -> Tensors:
         """Returns `view`, using the model's current values for tensors that it lacks or has in another shape.
@@ -232,7 +232,10 @@ class WeightSource(abc.ABC):
 
     def advice(self) -> str:
         """Returns advice for the user in case the model's tensors no longer match those of the EMA."""
-        return f"a new {self.owner} with name={self.name!r} and resume='adapt' keeps the EMA of the tensors that remain"
+        return (
+            f"create a new {self.owner} with name={self.name!r} and resume='adapt', which keeps the EMA of the "
+            "unchanged tensors"
+        )
 
     def gone(self, name: str) -> ManifestError:
         return ManifestError(f"tensor '{name}' of '{self.name}' is no longer in the model: {self.advice()}")
@@ -313,7 +316,9 @@ class WeightSource(abc.ABC):
         for name in (one for one in registered if one not in here):
             raise self.gone(name)
         for name in sorted(one for one in here if one not in registered):
-            raise ManifestError(f"tensor '{name}' of the model was not there when '{self.name}' began: {self.advice()}")
+            raise ManifestError(
+                f"tensor '{name}' was added to the model after the EMA '{self.name}' was created: {self.advice()}"
+            )
 
     def _in_registered_order(self, places: list[Place]) -> list[Place]:
         """Sorts new tensor locations into the registered order. Raises ManifestError if their names differ."""

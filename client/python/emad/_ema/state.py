@@ -199,9 +199,9 @@ def stored(layout: Mapping[str, Any], carrier: Any, tensors: Iterable[Any]) -> M
         tensors = list(tensors)
         if attached(template, tensors) is None:
             warn(
-                "the tensors of this state were changed in place. If torch.distributed.checkpoint.load() did that, the count of updates "
-                "is not the checkpoint's, because PyTorch 2.3 loads only tensors into a dict. Give it the EMA itself: "
-                "load({'ema': ema}, ...) reads what save({'ema': ema}, ...) wrote",
+                "the tensors of this state were changed in place, so its update count may be wrong: in PyTorch 2.3, "
+                "torch.distributed.checkpoint.load() restores only the tensors of a dict. Pass the EMA itself "
+                "instead: save({'ema': ema}, ...) and load({'ema': ema}, ...)",
                 UsageWarning,
             )
     return layout[KEY] if KEY in layout else attached(metadata_of(carrier), tensors)

@@ -115,7 +115,10 @@ class WriteCheck:
             return False
         if (written := next(filter(None, map(_Weights.written, weights)), None)) is not None:
             self._is_written = True
-            text = "'%s': every update copies the weights at once, because '%s' changes before the next optimizer step"
+            text = (
+                "'%s': update() now blocks until the weights are copied, because '%s' changes before the next "
+                "optimizer step"
+            )
             _log.warning(text, self._name, written)
         return True
 

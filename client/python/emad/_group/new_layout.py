@@ -203,7 +203,7 @@ class _Rank(Trainer):
     def _start(self, *_arguments: Any) -> None:
         self._note(self.info())
 
-    def _tell_warning(self, more: str = "") -> None:
+    def _tell_warning(self) -> None:
         # Trainer would warn about tensors for which the daemon has no stored EMA. That is expected here, because
         # their values are about to be pushed.
         pass

@@ -30,7 +30,10 @@ if hasattr(_compiler, "is_exporting") and torch.__version__ < (2, 13):
     # Dynamo call the real function instead.
     is_exporting = _compiler.assume_constant_result(lambda: _compiler.is_exporting())
 
-_REASON = "it asks emad's daemon. To have an averaged module as one graph, compile a copy of it: copy.deepcopy(ema.ema)"
+_REASON = (
+    "this call talks to emad's daemon. To compile the averaged module as one graph, compile a copy of it: "
+    "copy.deepcopy(ema.ema)"
+)
 
 
 def uncompiled(function: Function) -> Function:

@@ -46,7 +46,7 @@ def surplus_error(name: str, unfilled: Iterable[str]) -> ManifestError:
     `unfilled` names the model's tensors that the state_dict lacks. The message mentions the first of them.
     """
     lacking = next((f", and the state lacks the model's '{one}'" for one in unfilled), "")
-    return ManifestError(f"tensor '{name}' of the state is not among those of the model{lacking}")
+    return ManifestError(f"the state has a tensor '{name}' that is not in the model{lacking}")
 
 
 def foreign_state(owner: str, expected: str, keys: Iterable[str]) -> StateError:

@@ -21,7 +21,7 @@ class Masters:
     def __init__(self, given: Any):
         if not callable(given) and not isinstance(given, Mapping):
             raise TypeError(
-                f"weights is a {type(given).__qualname__}; a dict of tensors, or what returns one, is accepted"
+                f"weights is a {type(given).__qualname__}; expected a dict of tensors, or a function that returns one"
             )
         self._given = given
         self._tensors: dict[str, torch.Tensor] = {}
@@ -56,4 +56,4 @@ class Masters:
                 )
             places.places[index] = place._replace(table=self._tensors, key=name)
         if unknown:
-            raise ManifestError(f"'{next(iter(unknown))}' of weights is no tensor of the model")
+            raise ManifestError(f"weights= has the key '{next(iter(unknown))}', which is not a tensor of the model")

@@ -100,7 +100,10 @@ class Modes:
     @uncompiled
     def _enter(self) -> None:
         for path in [path for path, layer, mode in self._skipped if layer.training != mode][:1]:
-            text = "may change its weights in train() or eval(), and its train() takes other arguments than `mode`"
+            text = (
+                "may change its weights in train() or eval(), and emad cannot call its train(), which takes other "
+                "arguments than `mode`"
+            )
             warn(f"'{path or 'the model'}' {text}: use the EMA while it is in training mode", ModelWarning)
         switched = [layer for _, layer, mode in self._layers if layer.training != mode]
         if switched:

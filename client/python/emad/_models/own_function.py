@@ -51,7 +51,8 @@ class OwnFunction:
         if here != there:
             name = next(iter(set(here).symmetric_difference(there)), there[0])
             raise ManifestError(
-                f"parameter '{name}' is not in both the model and its EMA: a new AveragedModel with resume='adapt' resumes it"
+                f"parameter '{name}' was added to or removed from the model: create a new AveragedModel with "
+                "resume='adapt' to keep the EMA of the others"
             )
         with torch.no_grad():
             self._average.n_averaged.fill_(count)

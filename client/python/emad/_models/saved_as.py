@@ -114,8 +114,8 @@ def _reverting(model: Any) -> Any:
     except (ImportError, AttributeError):
         if int(version.partition(".")[0]) >= 5:
             warn(
-                f"with transformers {version}, 'emactl export --like' matches tensors by name only, and not those "
-                "that it renames or fuses",
+                f"with transformers {version}, 'emactl export --like' matches tensors by name only, so it cannot "
+                "write those that transformers renames or fuses",
                 ModelWarning,
             )
         return _revert_renaming if getattr(model, "_checkpoint_conversion_mapping", None) else None

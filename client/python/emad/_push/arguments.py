@@ -29,7 +29,7 @@ def whole_number(value: Any, what: str) -> int:
     except TypeError:
         if isinstance(value, Real) and float(value).is_integer():
             return int(value)  # type: ignore[call-overload, no-any-return]
-        raise TypeError(f"{what} is {value!r}, a {type(value).__name__}; an integer is accepted") from None
+        raise TypeError(f"{what} is {value!r}, a {type(value).__name__}; expected an integer") from None
 
 
 def count_number(value: Any, what: str) -> int:
@@ -46,7 +46,7 @@ def step_number(step: Any) -> int:
 def json_text(value: Mapping[str, Any], what: str, finite_only: bool = True) -> bytes:
     """Encodes a mapping as JSON. NaN and infinity raise ValueError if `finite_only`, and otherwise become null."""
     if not isinstance(value, Mapping):
-        raise TypeError(f"{what} is a {type(value).__name__}; a mapping is accepted")
+        raise TypeError(f"{what} is a {type(value).__name__}; expected a mapping")
     try:
         plain = dict(value)
         if not finite_only:
@@ -94,7 +94,7 @@ def sources_of(tensors: Mapping[str, Any], lists: Mapping[str, Any]) -> list[Sou
 def left_out_of(tensors: Mapping[str, Any], pieces: Pieces) -> dict[str, str]:
     """Maps the name of each tensor that cannot be averaged to the reason."""
     if not isinstance(tensors, Mapping):
-        raise TypeError(f"tensors is a {type(tensors).__name__}; a dict of names and tensors is accepted")
+        raise TypeError(f"tensors is a {type(tensors).__name__}; expected a dict of names and tensors")
     kinds = {name: unaveraged_kind(tensor) for name, tensor in tensors.items() if name not in pieces}
     return {name: kind for name, kind in kinds.items() if kind}
 
@@ -102,7 +102,7 @@ def left_out_of(tensors: Mapping[str, Any], pieces: Pieces) -> dict[str, str]:
 def check_count(tensor_count: int) -> None:
     """Raises LimitError for too many tensors. The C library checks this too, but only after seconds of preparation."""
     if tensor_count > _TENSOR_COUNT_MAX:
-        raise LimitError(f"{tensor_count} tensors: a model has at most {_TENSOR_COUNT_MAX}")
+        raise LimitError(f"got {tensor_count} tensors, but a model has at most {_TENSOR_COUNT_MAX}")
 
 
 def options_of(
@@ -147,7 +147,7 @@ def stride_of(stride: Any) -> int:
         return 0
     number = count_number(stride, "stride")
     if number == 0:
-        raise ValueError("stride is 0; it is the number of steps from one call of the schedules to the next")
+        raise ValueError("stride is 0; it must be at least 1 (the number of steps per update)")
     return number
 
 
@@ -155,7 +155,7 @@ def guards_text(guards: Guards) -> bytes | None:
     if guards is None or isinstance(guards, str):
         return None if guards is None else _library.text(guards, "guards")
     if not isinstance(guards, Mapping):
-        raise TypeError(f"guards is a {type(guards).__name__}; a str or a mapping is accepted")
+        raise TypeError(f"guards is a {type(guards).__name__}; expected a str or a mapping")
     pairs = (f"{key}={value if isinstance(value, str) else repr(float(value))}" for key, value in guards.items())
     return _library.text(",".join(pairs), "guards")
 

@@ -107,7 +107,8 @@ class Every:
             return
         if (found := self._pace.add(time.monotonic(), cost, is_snapshot, self.value)) is not None:
             self._pace_warning.warn(
-                f"'{name}' slows the training down: {_measured(found)}. Pass every={found.every} to end that; it is {self.value} now.",
+                f"'{name}' slows the training down: {_measured(found)}. Pass every={found.every} to avoid that "
+                f"(currently every={self.value}).",
                 PerformanceWarning,
             )
 

@@ -66,7 +66,10 @@ class Missed:
         self.mark_reported(refused)
         if is_news:
             text = cause() or "an update was refused"
-            warn(f"'{self.name}': {text}; training continues, and the total is logged at its end", DaemonWarning)
+            warn(
+                f"'{self.name}': {text}; training continues, and the number of skipped updates is logged at the end",
+                DaemonWarning,
+            )
 
     def mark_reported(self, refused: int) -> None:
         """Records that the first `refused` refusals need no further warning."""
@@ -99,7 +102,7 @@ def warn_missed(shown: Mapping[str, Any]) -> None:
     step, reached = shown["step"] or 0, shown.get("missed_step") or 0
     if reached > step:
         warn(
-            f"the last updates of '{shown['model']}' were not averaged: the EMA is of step {step}, and training "
+            f"the last updates of '{shown['model']}' were not averaged: the EMA is at step {step}, and training "
             f"reached step {reached} ({shown['refused']} refused, {shown['lost']} lost)",
             DaemonWarning,
         )

@@ -40,12 +40,12 @@ def spread(tensors: Mapping[str, Any], lists: Mapping[str, list[Piece]]) -> dict
             found[name] = tensor
         elif boxes:
             if not isinstance(tensor, (list, tuple)) or len(tensor) != len(boxes):
-                raise ValueError(f"tensor '{name}' has {len(boxes)} pieces: give a list of as many tensors")
+                raise ValueError(f"tensor '{name}' has {len(boxes)} pieces: pass a list with one tensor for each")
             for index, part in enumerate(tensor):
                 key = box_name(name, index)
                 if key in tensors:
                     raise ValueError(
-                        f"tensor '{name}' has pieces of its own, and the first one would be called '{key}'"
+                        f"cannot split tensor '{name}' into pieces: the name '{key}' is already used by another tensor"
                     )
                 found[key] = part
     return found
@@ -63,7 +63,7 @@ def manifest_of(
     buffers, marked = set(buffers), set(marked)
     for name in [*pieces, *sorted(buffers | marked)]:
         if name not in tensors:
-            raise ValueError(f"'{name}' is named in pieces or buffers or marked, but there is no tensor of that name")
+            raise ValueError(f"'{name}' is named in pieces=, buffers= or marked=, but there is no tensor of that name")
     lists = listed(pieces)
     by_name = {source.name: source for source in sources}
     entries: list[CTensor] = []

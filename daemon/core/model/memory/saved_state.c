@@ -264,7 +264,7 @@ int saved_state_read(const struct head_header *head, struct saved_state_facts *r
 
 	/* Without a saved state and a registration the model's memory had just been made. */
 	if (!state && saved_state_at(head, 0)->number == 0 && saved_state_at(head, 1)->number == 0 && head->epoch == 0)
-		return reason_set(reason, STATUS_EEXISTS, "it was not finished, and nobody was told that it is there");
+		return reason_set(reason, STATUS_EEXISTS, "its creation was interrupted");
 	if (!state)
 		return reason_set(reason, STATUS_ECORRUPT, "its saved state is damaged");
 	code = generation_facts_decode((const char *)state->text, state->text_bytes, &facts.generation, reason);
@@ -272,7 +272,7 @@ int saved_state_read(const struct head_header *head, struct saved_state_facts *r
 		return code;
 	if (strcmp(facts.generation.model, head->name) != 0 || facts.generation.world != head->world) {
 		generation_finish(&facts.generation);
-		return reason_set(reason, STATUS_ECORRUPT, "its saved state is of another model");
+		return reason_set(reason, STATUS_ECORRUPT, "its saved state belongs to another model");
 	}
 	/* A saved state without a number was just being written: it does not count as damaged. */
 	facts.is_other = false;

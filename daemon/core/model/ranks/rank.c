@@ -55,15 +55,16 @@ int rank_holds(const struct rank_record *record, uint64_t client, uint64_t epoch
 		return 0;
 	if (record->epoch == 0)
 		return reason_set(reason, STATUS_ENOMODEL,
-		                  "nobody has registered this rank since the model was made: register it again");
+		                  "this rank is not registered with the model's current run: register it again");
 	if (!rank_is_held(record))
 		return reason_set(reason, STATUS_EFENCED,
-		                  "registration %" PRIu64 " no longer holds this rank: a newer one is taking over; "
-		                  "if this trainer should continue, register it again and stop the other",
+		                  "a newer trainer is taking over this rank from this one (registration %" PRIu64 "); "
+		                  "to continue with this one, stop the other and restart it",
 		                  epoch);
 	return reason_set(reason, STATUS_EFENCED,
-	                  "registration %" PRIu64 " no longer holds this rank: registration %" PRIu64 " of another trainer does; if "
-	                  "this trainer should continue, register it again and stop the other",
+	                  "this trainer (registration %" PRIu64 ") was replaced by another trainer (registration "
+	                  "%" PRIu64 ") with the same name and rank; to continue with this one, stop the other and "
+	                  "restart it",
 	                  epoch, record->epoch);
 }
 
@@ -158,11 +159,13 @@ int rank_push(struct rank_record *record, uint32_t stage_count, const uint64_t *
 		return 0;
 	}
 	if (push->stage >= stage_count)
-		return reason_set(reason, STATUS_EARGUMENT, "stage %" PRIu64 " is not there: this rank has %" PRIu32,
+		return reason_set(reason, STATUS_EARGUMENT,
+		                  "staging buffer %" PRIu64 " does not exist: this rank has %" PRIu32,
 		                  push->stage, stage_count);
 	if (stage_state(&record->stages[push->stage]) != STAGE_FREE)
 		return reason_set(reason, STATUS_EARGUMENT,
-		                  "stage %" PRIu64 " still holds step %" PRIu64 ": ask for a free one with reserve",
+		                  "staging buffer %" PRIu64 " still holds step %" PRIu64 ": request a free one with "
+		                  "'reserve'",
 		                  push->stage, record->stages[push->stage].step);
 	*ret_answer = (struct answer){ .sequence = push->sequence, .step = push->step, .stage = (uint32_t)push->stage };
 	if (!push->seeds && newest_accepted(record, stage_count, newest_step, &accepted_step) &&
@@ -173,8 +176,8 @@ int rank_push(struct rank_record *record, uint32_t stage_count, const uint64_t *
 	}
 	if (push->sequence < push->sequence_min)
 		return reason_set(reason, STATUS_ETIMEOUT,
-		                  "push %" PRIu64 " of step %" PRIu64 " came behind request %" PRIu64
-		                  " of its trainer, which no longer waits for it",
+		                  "push %" PRIu64 " of step %" PRIu64 " is ignored, because it arrived after the "
+		                  "trainer's later request %" PRIu64,
 		                  push->sequence, push->step, push->sequence_min);
 	ret_answer->outcome = OUTCOME_ACCEPTED;
 	stage = &record->stages[push->stage];

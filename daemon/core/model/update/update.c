@@ -449,8 +449,9 @@ static bool keep_more(struct model *model, struct counters *counters, struct rea
 		first++;
 	if (!model->update.keeping.text[0])
 		reason_set(&model->update.keeping, STATUS_EREFUSED,
-		           "step %" PRIu64 ": tensor '%.150s' kept the old average (in all %" PRIu32 " tensors): at another node it holds "
-		           "NaN or infinite values", model->update.next.step, model->manifest->tensors[first].name, count);
+		           "step %" PRIu64 ": tensor '%.150s' was skipped (%" PRIu32 " tensors in total), because it "
+		           "has NaN or infinite values on another node",
+		           model->update.next.step, model->manifest->tensors[first].name, count);
 	model->update.apply.kept = model->update.kept;
 	model->update.awaits_votes = false;
 	reason->text[0] = '\0';
@@ -502,7 +503,7 @@ enum update_result update_count_votes(struct model *model, const struct host *ho
 			return UPDATE_READ;
 		}
 		reason_set(reason, STATUS_EREFUSED,
-		           "step %" PRIu64 " was dropped: its trainers have gone before %s had agreed to it", step,
+		           "step %" PRIu64 " was dropped: its trainers exited before %s had confirmed it", step,
 		           voter_name(model, voter).text);
 		break;
 	case VOTES_REFUSED:

@@ -109,12 +109,12 @@ static const char *contradiction_find(const struct model *model, const struct ra
 		const struct enclosure *other = &model->ranks[r].enclosures[next->stages[r]];
 
 		if (first->seeds != other->seeds || strcmp(first->profile, other->profile) != 0)
-			return "the ranks pushed averages of different profiles, or some of them ordinary pushes";
+			return "the ranks did not all load the same profile at this step";
 		if (first->weight != other->weight)
-			return "the ranks gave it different weights: all must give the same, such as the tokens of all ranks";
+			return "the ranks passed different values of weight=, which must be the same on all ranks";
 	}
 	if (first->seeds && geometry_profile(model->geometry, first->profile) < 0)
-		return "it is the average of a profile that was removed meanwhile";
+		return "it loads values into a profile that has been removed";
 	return NULL;
 }
 
@@ -218,7 +218,7 @@ void update_give_up(struct model *model, uint32_t rank, uint32_t awaited, struct
 
 	reason_set(&model->ranks[rank].trainer.refusal, STATUS_EREFUSED,
 	           "step %" PRIu64 " was dropped: rank %" PRIu32 " %s", record->stages[oldest].step, awaited,
-	           trainer_has_left(&model->ranks[awaited].trainer) ? "has gone, and has not pushed it"
-	                                                            : "is late, and has not pushed it");
+	           trainer_has_left(&model->ranks[awaited].trainer) ? "exited without pushing it"
+	                                                            : "did not push it in time");
 	drop(model, rank, (uint32_t)oldest, counters);
 }

@@ -12,7 +12,6 @@
 /* Bad tensors, and the first of them. */
 struct finding {
 	uint64_t tensors;
-	uint64_t values; /* NaN or infinite ones in the snapshot */
 	uint32_t first;
 	bool overflows; /* the first is finite in the snapshot, and its average is not */
 };
@@ -82,25 +81,24 @@ static struct finding bad_value_find(const struct model *model, bool *ret_bad)
 			finding.overflows = values == 0;
 		}
 		finding.tensors++;
-		finding.values += values;
 	}
 	return finding;
 }
 
-/* "tensor 'w' holds 3 NaN or infinite values (in all 5 in 2 tensors)" */
+/* "NaN or infinity in 2 tensors, first in 'w' (NaN at element 3)" */
 static void finding_format(const struct model *model, const struct finding *finding, char *text, size_t capacity)
 {
 	const struct tensor_result *first = &model->update.results_next[finding->first];
 	const char *name = model->manifest->tensors[finding->first].name;
 
 	if (finding->overflows)
-		sentence_set(text, capacity, "the average of tensor '%.150s' would overflow (in all %" PRIu64 " tensors)",
+		sentence_set(text, capacity,
+		             "the EMA of tensor '%.150s' would overflow (%" PRIu64 " tensors are affected)",
 		             name, finding->tensors);
 	else
 		sentence_set(text, capacity,
-		             "tensor '%.150s' holds %" PRIu64 " NaN or infinite values (in all %" PRIu64 " in %" PRIu64
-		             " tensors), one is %s at element %" PRIu64,
-		             name, first->nonfinite, finding->values, finding->tensors,
+		             "NaN or infinity in %" PRIu64 " tensor%s, first in '%.150s' (%s at element %" PRIu64 ")",
+		             finding->tensors, finding->tensors == 1 ? "" : "s", name,
 		             isnan(first->bad_value) ? "NaN" : first->bad_value > 0 ? "infinity" : "-infinity",
 		             first->bad_element);
 }
@@ -129,19 +127,20 @@ static enum verdict nonfinite_judge(struct model *model, struct reason *reason)
 	finding_format(model, &finding, text, sizeof text);
 	switch (model->facts.guards.nonfinite) {
 	case NONFINITE_APPLY:
-		reason_set(reason, STATUS_EREFUSED, "step %" PRIu64 " was applied although %s: nonfinite=apply", step,
+		reason_set(reason, STATUS_EREFUSED, "step %" PRIu64 " was applied because of nonfinite=apply: %s", step,
 		           text);
 		return VERDICT_PASS;
 	case NONFINITE_SKIP_TENSOR:
 		if (!may_keep(model, model->update.kept))
 			break;
-		reason_set(reason, STATUS_EREFUSED, "step %" PRIu64 ": %s: %" PRIu64 " tensor%s kept the old average",
+		reason_set(reason, STATUS_EREFUSED,
+		           "step %" PRIu64 ": %s; skipped %" PRIu64 " tensor%s and averaged the rest",
 		           step, text, finding.tensors, finding.tensors == 1 ? "" : "s");
 		return VERDICT_KEEP;
 	case NONFINITE_REFUSE:
 		break;
 	}
-	reason_set(reason, STATUS_EREFUSED, "step %" PRIu64 " was refused: %s; the average is unchanged", step, text);
+	reason_set(reason, STATUS_EREFUSED, "step %" PRIu64 " was refused: %s; the EMA is unchanged", step, text);
 	return VERDICT_REFUSE;
 }
 
@@ -163,9 +162,8 @@ static bool jump_find(const struct model *model, const bool *kept, struct reason
 		if (fabs(now - before) <= model->facts.guards.norm_jump * before)
 			continue;
 		reason_set(reason, STATUS_EREFUSED,
-		           "step %" PRIu64
-		           " was refused: the norm of tensor '%.150s' went from %.6g to %.6g, a change of %.4g "
-		           "times what it was, above norm_jump %.6g; the average is unchanged",
+		           "step %" PRIu64 " was refused: the norm of tensor '%.150s' went from %.6g to %.6g, a "
+		           "relative change of %.4g, above norm_jump %.6g; the EMA is unchanged",
 		           model->update.next.step, model->manifest->tensors[t].name, before, now,
 		           fabs(now - before) / before, model->facts.guards.norm_jump);
 		return true;
@@ -196,9 +194,8 @@ enum verdict verdict_confirm(const struct model *model, enum outcome *ret_outcom
 			if (!narrowing_overflows(model, t, p))
 				continue;
 			reason_set(reason, STATUS_EREFUSED,
-			           "step %" PRIu64
-			           " was refused: the average of tensor '%.150s', which it should keep, does not "
-			           "fit float32 any more; the average is unchanged",
+			           "step %" PRIu64 " was refused: the EMA of tensor '%.150s' overflows float32; the "
+			           "EMA is unchanged",
 			           model->update.next.step, model->manifest->tensors[t].name);
 			*ret_outcome = OUTCOME_NONFINITE;
 			return VERDICT_REFUSE;

@@ -54,7 +54,8 @@ int version_notes_read(struct model *model, struct reason *reason)
 	facts_take_metadata(&model->facts, NULL);
 	if (notes->checksum != checksum_of(notes, geometry->manifest->tensor_count) ||
 	    notes->metadata_bytes > METADATA_BYTES_MAX)
-		return reason_set(reason, STATUS_ECORRUPT, "the metadata and norms of version %" PRIu64 " are damaged",
+		return reason_set(reason, STATUS_ECORRUPT,
+		                  "the metadata of EMA version %" PRIu64 " is damaged in shared memory",
 		                  slot->version);
 	if (notes->metadata_bytes > 0) {
 		metadata = strndup(notes->metadata, notes->metadata_bytes);

@@ -142,6 +142,7 @@ class CallbackEMA(ModelEMA):
         successor.auto_every = self.auto_every
         successor.score_feed.skip(self.score_feed.seen)
         self._warm_up.cancel()
+        self._engine.initial_weights.cancel()
         self.close()
         return successor
 

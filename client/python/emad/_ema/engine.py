@@ -44,6 +44,7 @@ from .._ranks.shard_values import unsharded
 from .._warn import Once, UsageWarning, warn
 from .callbacks import training_goes_on
 from .exporter import Exporter
+from .initial_weights import InitialWeightsCheck
 from .missing_update import MissingUpdate
 from .model_reference import call_at_next_collection, is_traced
 from .options import Options
@@ -74,6 +75,7 @@ class Engine:
         self._is_callback = setup.is_callback
         self._gather: ParamGather | None = None
         self._missing_update = MissingUpdate(self, options.name)
+        self.initial_weights = InitialWeightsCheck(self)
         self.score_feed = ScoreFeed()
         # Ctrl-C can interrupt a torch.no_grad() block in the code below before it has re-enabled gradients. This outer
         # block then restores the caller's grad mode.
@@ -183,6 +185,8 @@ class Engine:
             if self.pusher.limit_every():
                 self.resumer.announce()
             self.pusher.push(loss, metadata, weight)
+            if self.topology.is_first:
+                self.initial_weights.on_update(self.session.record, weight, has_loaded=self.session.has_loaded)
             # The averaged copy of the model is normally refreshed lazily, when the script reads it. Refresh it now if
             # such reads cannot be detected, or if a layer merges weights in eval(), as LoRA does. The merge reads the
             # weights, so it could trigger a refresh when it is only half done.
@@ -469,6 +473,7 @@ class Engine:
         free_cached()
         self.resumer.read_warning.emit()
         self._missing_update.finish()
+        self.initial_weights.finish()
 
     def abandon(self) -> None:
         _call_all(self._hooks)

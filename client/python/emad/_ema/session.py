@@ -84,6 +84,8 @@ class Session:
         self.optimizers: list[weakref.ref[Any]] = []
         # True if any rank has an optimizer. A frozen pipeline stage has none, but must make the same collective calls.
         self.has_optimizer = False
+        self.has_loaded = False
+        """Whether seed() has replaced the EMA's values."""
         self.before_close: Callable[[], None] = lambda: None
         """Called before the job unregisters from the daemon."""
         self.has_updated = threading.Event()
@@ -343,6 +345,7 @@ class Session:
 
     def seed(self, seeds: Mapping[str, Seed], step: int) -> None:
         """Sets the EMA to these values at `step`, skipping profiles that the run lacks. All ranks must call it."""
+        self.has_loaded |= bool(seeds)
         for profile, seed in seeds.items():
             boxes = boxes_in({name: value for name, value in seed.values.items() if name not in self.topology.further})
             is_double = any(self.topology.gather("the dtype", any(box.dtype is torch.float64 for box in boxes)))

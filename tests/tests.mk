@@ -149,6 +149,9 @@ every_jobs := $(foreach k,one_process several_ranks,share:$(resume_matrix):tests
 	share:tests/python/integrations/test_examples_auto_every.py:-m:long
 long_integrations_jobs := $(patsubst %,share:%:-m:long, \
 	$(filter-out $(cuda_files),$(shell grep -l 'pytest\.mark\.long\b' tests/python/integrations/test_*.py)))
+# The tests of pushes, views and the network, which check-asan runs.
+bindings_jobs := python:$(subst $(space),:,$(patsubst %,tests/python/%.py,api/test_push api/test_background api/test_view api/test_client \
+	api/test_close_while_waiting network/test_network network/test_network_parts)):-m:'not(long)'
 lint_jobs := $(patsubst %,lint:%,$(filter-out %/lint.py,$(wildcard tests/lint/*.py)))
 unit_needs := $(unit_programs)
 integration_needs := $(integration_programs)
@@ -164,10 +167,15 @@ test_environment = EMAD_TEST_BASE_SEED=$(EMAD_TEST_BASE_SEED) CK_FORK=no $(tree_
 	ASAN_OPTIONS=detect_stack_use_after_return=1 \
 	REPLAY_VERBOSE=1 UBSAN_OPTIONS=print_stacktrace=1 TSAN_OPTIONS="halt_on_error=1 suppressions=$(abspath tests/tsan.supp)"
 
+# Python is not built with the sanitizer, so its runtime is preloaded, with the C++ runtime whose exceptions it intercepts. Python's own
+# allocator would hide the buffers that libemad gets, and Python does not free everything at exit.
+environment_bindings_asan = LD_PRELOAD="$$($(CC) -print-file-name=libasan.so) $$($(CC) -print-file-name=libstdc++.so)" \
+	PYTHONMALLOC=malloc ASAN_OPTIONS=detect_leaks=0
+
 tests-build: $(products) $(foreach s,$(SUITES),$($(s)_needs))
 tests-run: tests-build
-	@$(test_environment) $(fixed_addresses_$(BUILD)) $(or $(PYTHON),python3) tests/run.py --jobs $(JOBS) \
-		$(foreach s,$(SUITES),$($(s)_jobs))
+	@$(test_environment) $(environment_$(SUITES)_$(BUILD)) $(fixed_addresses_$(BUILD)) \
+		$(or $(PYTHON),python3) tests/run.py --jobs $(JOBS) $(foreach s,$(SUITES),$($(s)_jobs))
 
 # Installs the packages of these purposes; those that only root can use, for root alone.
 set_up = @tests/setup.sh build check $(1) && { [ "$$(id -u)" -ne 0 ] || $(if $(2),tests/setup.sh $(2),true); }
@@ -262,9 +270,10 @@ check-network: ## Long tests: cuts the network for a second and for half a minut
 check-systemd: ## Long tests: the service in a systemd of its own, in namespaces; needs root
 	$(call set_up,,systemd network)
 	$(call run_with_python,systemd)
-check-asan: ## Long tests: everything in C under the address and undefined-behaviour sanitizers
+check-asan: ## Long tests: everything in C under the address and undefined-behaviour sanitizers, also as Python drives it
 	$(call set_up)
 	$(call run,unit replay integration,BUILD=asan)
+	$(call run_with_python,bindings,BUILD=asan)
 check-tsan: ## Long tests: everything in C that has threads under the thread sanitizer
 	$(call set_up)
 	$(call run,unit integration,BUILD=tsan)

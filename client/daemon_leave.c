@@ -8,6 +8,7 @@
 #include "client/connection/client.h"
 #include "client/connection/daemon_end.h"
 #include "client/connection/error.h"
+#include "client/connection/node_daemon.h"
 #include "client/connection/wait.h"
 #include "client/emad.h"
 
@@ -58,11 +59,20 @@ int daemon_leave_names(int timeout_ms)
 	return own_daemon_has_written(NULL) && own_daemon_find(&own, NULL) == 0 ? leave(&own, false, timeout_ms) : 0;
 }
 
-int emad_daemon_leave(int timeout_ms)
+int daemon_leave_node(uint32_t node, int timeout_ms)
 {
 	struct own_daemon own;
 
-	if (!own_daemon_is_involved() || own_daemon_find(&own, NULL) != 0)
+	if (!own_daemon_is_involved() || own_daemon_find_node(node, &own, NULL) != 0)
 		return 0;
 	return leave(&own, own_daemon_leave(&own), timeout_ms);
+}
+
+int emad_daemon_leave(int timeout_ms)
+{
+	int code = 0;
+
+	for (uint32_t node = node_daemon_last() + 1; node-- > 0 && code == 0;)
+		code = daemon_leave_node(node, timeout_ms);
+	return code;
 }

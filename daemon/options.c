@@ -241,7 +241,7 @@ static void option_set(const struct options *options, struct config *config, int
 		/* The value is the file's, and was judged as it is written there. */
 		config->origins[key] = origin;
 		config->doubts.count = doubt_count;
-	} else if (origin.place == CONFIG_BY_FILE) {
+	} else if (origin.place == CONFIG_BY_FILE && !(is_state_dir && user_state_dir_node(after))) {
 		config_fault(&config->doubts, 0, "%.100s:%u: %s=%.120s has no effect: this per-user daemon is started with --%s=%.120s",
 		             config->files[origin.file], origin.line, config_keys[key].name, before, config_keys[key].name, after);
 	}

@@ -13,6 +13,7 @@
 #include "client/connection/client.h"
 #include "client/connection/daemon_start.h"
 #include "client/connection/neighbours.h"
+#include "client/connection/node_daemon.h"
 #include "client/connection/url.h"
 #include "client/connection/wait.h"
 
@@ -91,6 +92,12 @@ int address_find(struct emad_client *client, const char *url, const struct emad_
 	if (client->is_found) {
 		own_daemon_ensure(client);
 		url = daemon_url_found(&own);
+	} else if (url_node(daemon_url_named(url), &client->node)) {
+		const int code = node_daemon_start(client->node, &own, reason);
+
+		if (code)
+			return code;
+		url = own.socket_path;
 	}
 	return address_set(client, url, options ? options->tls_ca : NULL, url == own.socket_path ? &own : NULL, reason);
 }
@@ -100,7 +107,7 @@ const char *address_restart(struct emad_client *client)
 	const char *before = client->address->runtime_dir;
 	struct own_daemon own;
 
-	if (!before[0] || !daemon_start_again(before, &own))
+	if (!before[0] || !daemon_start_again(before, client->node, &own))
 		return NULL;
 	if (strcmp(before, own.runtime_dir) != 0 && address_set(client, own.socket_path, NULL, &own, NULL) != 0)
 		return NULL;

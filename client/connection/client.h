@@ -25,6 +25,7 @@ struct emad_client {
 	uint32_t node_count;
 	struct client_address *_Atomic address; /* owned */
 	bool is_found;     /* the user has not named the url */
+	uint32_t node;     /* of a url "node://" (node_daemon.h), else 0 */
 	struct credentials credentials;
 	uint8_t *greeting; /* owned; an encoded hello; NULL: none */
 	size_t greeting_bytes;

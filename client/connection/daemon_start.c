@@ -109,17 +109,23 @@ static int private_directory_open(const char *path, int *ret_fd, struct reason *
 	return 0;
 }
 
-/* Opens the runtime directory, and waits while another process is starting a daemon there. */
-static int turn_take(const struct own_daemon *own, struct start_wait *wait, int *ret_turn, struct reason *reason)
+int daemon_runtime_open(const struct own_daemon *own, int *ret_fd, struct reason *reason)
 {
 	char user_dir[RUNTIME_DIR_BYTES];
 	const bool is_job = user_directory_of(own->runtime_dir, user_dir);
-	int fd = -1, code = private_directory_open(user_dir, &fd, reason);
+	const int code = private_directory_open(user_dir, ret_fd, reason);
 
-	if (code == 0 && is_job) {
-		close(fd);
-		code = private_directory_open(own->runtime_dir, &fd, reason);
-	}
+	if (code || !is_job)
+		return code;
+	close(*ret_fd);
+	return private_directory_open(own->runtime_dir, ret_fd, reason);
+}
+
+/* Opens the runtime directory, and waits while another process is starting a daemon there. */
+static int turn_take(const struct own_daemon *own, struct start_wait *wait, int *ret_turn, struct reason *reason)
+{
+	int fd = -1, code = daemon_runtime_open(own, &fd, reason);
+
 	if (code)
 		return code;
 	while (filesystem_lock(fd, LOCK_EX | LOCK_NB) != 0) {
@@ -402,18 +408,19 @@ void daemon_start_want(const char *runtime_dir)
 {
 	struct own_daemon own;
 
-	own_daemon_move(&own, runtime_dir);
-	if (!own_daemon_stays(&own))
+	if (runtime_dir)
+		own_daemon_move(&own, runtime_dir);
+	if (!runtime_dir || !own_daemon_stays(&own))
 		atomic_store(&is_wanted, true);
 }
 
-bool daemon_start_again(const char *runtime_dir, struct own_daemon *ret_own)
+bool daemon_start_again(const char *runtime_dir, uint32_t node, struct own_daemon *ret_own)
 {
 	char mark[RUNTIME_DIR_BYTES + 16], user_dir[RUNTIME_DIR_BYTES], own_user_dir[RUNTIME_DIR_BYTES];
 	bool is_same;
 	int code;
 
-	if (!atomic_load(&is_wanted) || own_daemon_find(ret_own, NULL) != 0)
+	if (!atomic_load(&is_wanted) || own_daemon_find_node(node, ret_own, NULL) != 0)
 		return false;
 	/* The process may have chosen another state directory since. */
 	(void)user_directory_of(runtime_dir, user_dir);

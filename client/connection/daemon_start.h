@@ -15,7 +15,10 @@
  */
 int daemon_start(const struct own_daemon *own, bool stays, int64_t deadline_ms, struct reason *reason);
 
-/* Has daemon_start_again restart an on-demand daemon that this process did not start, because it trains there. */
+/* Creates and opens the daemon's runtime directory. -EACCES: it is not this user's alone. -errno. */
+int daemon_runtime_open(const struct own_daemon *own, int *ret_fd, struct reason *reason);
+
+/* Has daemon_start_again restart an on-demand daemon that this process did not start, because it trains there. NULL: any. */
 void daemon_start_want(const char *runtime_dir);
 
 /*
@@ -23,7 +26,7 @@ void daemon_start_want(const char *runtime_dir);
  * One that has ended in order stays away. Returns whether one is on its way, and where: a daemon that several jobs or steps have
  * shared is replaced by one for each.
  */
-bool daemon_start_again(const char *runtime_dir, struct own_daemon *ret_own);
+bool daemon_start_again(const char *runtime_dir, uint32_t node, struct own_daemon *ret_own);
 
 /*
  * Becomes the daemon, for a service manager, and returns only when that fails. STATUS_EAWAY: there is one already, or no

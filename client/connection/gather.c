@@ -9,6 +9,7 @@
 #include <string.h>
 
 #include "client/connection/batch_job.h"
+#include "client/connection/node_daemon.h"
 #include "client/connection/wait.h"
 #include "proto/format/json_read.h"
 
@@ -21,6 +22,7 @@ struct gathering {
 	struct emad_client *client;
 	char **json;
 	const struct request *request;
+	char linked[RUNTIME_DIR_BYTES]; /* from node_daemon_follow */
 	int64_t deadline_ms;
 	struct reason *reason;
 };
@@ -130,15 +132,27 @@ static int checkpoint_gather(void *context, const struct neighbour *neighbour)
 	return checkpoint_ask(gathering, neighbour);
 }
 
+static int linked_checkpoint_gather(void *context, const struct neighbour *neighbour)
+{
+	const struct gathering *gathering = context;
+
+	return strcmp(neighbour->runtime_dir, gathering->linked) == 0 ? checkpoint_ask(gathering, neighbour) : 0;
+}
+
 int gather_checkpoints(struct emad_client *client, const struct request *request, int64_t deadline_ms,
 		       struct reason *reason)
 {
 	struct gathering gathering = {
 		.client = client, .request = request, .deadline_ms = deadline_ms, .reason = reason};
+	const char *own = client->address->runtime_dir;
+	int code;
 
-	return client->address->runtime_dir[0]
-		       ? neighbours_visit(client->address->runtime_dir, checkpoint_gather, &gathering)
-		       : 0;
+	if (!own[0])
+		return 0;
+	code = neighbours_visit(own, checkpoint_gather, &gathering);
+	if (code == 0 && node_daemon_follow(own, gathering.linked))
+		code = neighbours_visit(gathering.linked, linked_checkpoint_gather, &gathering);
+	return code;
 }
 
 void gather_handover(struct emad_client *client, const char *model, int64_t deadline_ms)

@@ -218,11 +218,24 @@ static void job_daemon_choose(struct own_daemon *own, bool may_leave_job)
 
 int own_daemon_find(struct own_daemon *ret_own, struct reason *reason)
 {
+	return own_daemon_find_node(0, ret_own, reason);
+}
+
+int own_daemon_find_node(uint32_t node, struct own_daemon *ret_own, struct reason *reason)
+{
 	const int code = user_daemon_find(ret_own, reason);
 
-	if (code == 0)
-		job_daemon_choose(ret_own, true);
-	return code;
+	if (code)
+		return code;
+	if (node > 0) {
+		const size_t used = strlen(ret_own->state_dir), room = sizeof(ret_own->state_dir) - used;
+
+		if ((size_t)snprintf(ret_own->state_dir + used, room, "/" USER_NODE_DIRECTORY "%" PRIu32, node) >= room)
+			return reason_set(reason, -ENAMETOOLONG, "the path of the state directory is too long");
+		sockets_name(ret_own);
+	}
+	job_daemon_choose(ret_own, true);
+	return 0;
 }
 
 int own_daemon_find_in_job(struct own_daemon *ret_own, struct reason *reason)

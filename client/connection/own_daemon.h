@@ -45,6 +45,9 @@ int own_daemon_find(struct own_daemon *ret_own, struct reason *reason);
 /* The same, but in a job it never finds the daemon outside, on which other jobs may depend. */
 int own_daemon_find_in_job(struct own_daemon *ret_own, struct reason *reason);
 
+/* As own_daemon_find, for the state directory of a node (node_daemon.h). Node 0 has the state directory itself. */
+int own_daemon_find_node(uint32_t node, struct own_daemon *ret_own, struct reason *reason);
+
 /* Sets the paths to those of the daemon in another runtime directory. */
 void own_daemon_move(struct own_daemon *own, const char *runtime_dir);
 

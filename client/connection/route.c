@@ -8,6 +8,7 @@
 #include "client/connection/batch_job.h"
 #include "client/connection/client.h"
 #include "client/connection/daemon_start.h"
+#include "client/connection/node_daemon.h"
 
 void route_pin(struct emad_client *client, struct route_pin *pin, const char *model)
 {
@@ -15,6 +16,8 @@ void route_pin(struct emad_client *client, struct route_pin *pin, const char *mo
 	if (pin->model || !client->address->runtime_dir[0])
 		return;
 	daemon_start_want(client->address->runtime_dir);
+	if (client->node > 0)
+		node_daemon_link(client->address->runtime_dir);
 	pthread_mutex_lock(&client->work_lock);
 	pin->model = model;
 	LIST_INSERT_HEAD(&client->pins, pin, link);
@@ -49,6 +52,16 @@ static bool is_of_trainer(enum operation operation)
 	       operation == OP_VERDICT || operation == OP_VOTE;
 }
 
+static bool holder_find(const struct emad_client *client, const char *model, struct neighbour *ret_neighbour)
+{
+	const char *own = client->address->runtime_dir;
+	char linked[RUNTIME_DIR_BYTES];
+
+	if (neighbour_of_model(own, model, ret_neighbour))
+		return true;
+	return client->is_found && node_daemon_follow(own, linked) && neighbour_of_model(linked, model, ret_neighbour);
+}
+
 enum route route_find(struct emad_client *client, const struct request *request, struct neighbour *ret_neighbour)
 {
 	char model[MODEL_NAME_BYTES_MAX + 1];
@@ -60,7 +73,7 @@ enum route route_find(struct emad_client *client, const struct request *request,
 	    is_of_trainer(request->operation) || text_copy(request->model, model, sizeof(model)) != 0 ||
 	    is_pinned(client, model))
 		return ROUTE_OWN;
-	if (!neighbour_of_model(client->address->runtime_dir, model, ret_neighbour))
+	if (!holder_find(client, model, ret_neighbour))
 		return ROUTE_UNCLAIMED;
 	if (strcmp(ret_neighbour->runtime_dir, client->address->runtime_dir) == 0)
 		return ROUTE_OWN;

@@ -63,6 +63,16 @@ const char *url_directory(const char *url)
 	return strncmp(url, "dir://", strlen("dir://")) == 0 ? url + strlen("dir://") : NULL;
 }
 
+bool url_node(const char *url, uint32_t *ret_node)
+{
+	char digits[8], more;
+
+	if (sscanf(url, "node://%7[0-9]%c", digits, &more) != 1)
+		return false;
+	*ret_node = (uint32_t)strtoul(digits, NULL, 10);
+	return true;
+}
+
 /* Whether a url can end after so many bytes: with a port, or with the name that every daemon's socket has. */
 static bool is_complete(const char *url, size_t bytes)
 {

@@ -3,7 +3,9 @@
  */
 #pragma once
 
+#include <stdbool.h>
 #include <stddef.h>
+#include <stdint.h>
 
 /*
  * given: a url, a path of a socket, or HOST:PORT; NULL or "": see own_daemon.h.
@@ -17,3 +19,6 @@ const char *url_directory(const char *url);
 
 /* The bytes of the first url in a list with commas: all of them if there is only one. A socket's path may have commas, too. */
 size_t url_first_bytes(const char *urls);
+
+/* Reads the number in a url "node://N" (node_daemon.h). Returns false for other urls. */
+bool url_node(const char *url, uint32_t *ret_node);

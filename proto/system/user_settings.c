@@ -133,6 +133,16 @@ int user_state_dir(const char *configured, char ret_dir[PATH_MAX], struct reason
 	return 0;
 }
 
+uint32_t user_state_dir_node(const char *path)
+{
+	const char *name = strrchr(path, '/');
+	char digits[8], more;
+
+	if (!name || sscanf(name, "/" USER_NODE_DIRECTORY "%7[0-9]%c", digits, &more) != 1 || digits[0] == '0')
+		return 0;
+	return (uint32_t)strtoul(digits, NULL, 10);
+}
+
 bool user_paths_equal(const char *one, const char *other)
 {
 	while (*one && *one == *other) {

@@ -4,17 +4,24 @@
  *
  *     ~/.config/emad/emad.conf, emad.conf.d/    the settings
  *     ~/.local/state/emad/                      the default state directory
+ *     ~/.local/state/emad/node-1/               the state directory of node 1 of sharded jobs whose nodes share it
  *     ~/.local/state/emad-directories           each directory that state-dir= has named, one per line
  */
 #pragma once
 
 #include <limits.h>
 #include <stdbool.h>
+#include <stdint.h>
 
 #include "proto/wire/status.h"
 
 /* end-unused= of a daemon that a client starts. */
 #define USER_END_UNUSED "10min"
+
+#define USER_NODE_DIRECTORY "node-"
+
+/* The number N of a path that ends with "/node-N", or else 0. */
+uint32_t user_state_dir_node(const char *path);
 
 /* The file may be missing. */
 void user_settings_path(char ret_path[PATH_MAX]);

@@ -184,7 +184,8 @@ class Connection:
         if directory is not None:
             self._link.open(os.fsencode(DIRECTORY_SCHEME + directory), options)
         else:
-            self._link.open(None if url is None else _library.text(url, "url"), options)
+            with reported(self._library):  # A "node://" URL starts a daemon.
+                self._link.open(None if url is None else _library.text(url, "url"), options)
 
     def read_image(
         self,

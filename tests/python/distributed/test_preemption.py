@@ -44,7 +44,6 @@ def draw_life(seed):
     """Returns the kind of disks, and three or four launches."""
     draw = random.Random(seed)
     parallelism, disks = draw.choice(["ddp", "fsdp", "fsdp", "hsdp"]), draw.choice(DISKS)
-    disks = "shared" if disks == "home" and parallelism != "ddp" else disks
     options = {"every": draw.choice([1, 4]), "resume": draw.choice([None, None, None, "auto", "adapt", "never"])}
     # Without further profiles, torch.distributed.checkpoint saves nothing that names the run.
     options["posthoc"] = draw.choice([8, 8, None])

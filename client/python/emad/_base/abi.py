@@ -515,6 +515,7 @@ PROTOTYPES = {
     "emad_free": (None, [c_void_p]),
     "emad_daemon_start": (c_int, [c_int]),
     "emad_daemon_leave": (c_int, [c_int]),
+    "emad_daemon_directories": (c_int, [POINTER(c_void_p), POINTER(c_void_p)]),
     "emad_client_open": (c_int, [c_char_p, c_int, POINTER(c_void_p)]),
     "emad_client_open_with": (c_int, [c_char_p, c_int, POINTER(CClientOptions), POINTER(c_void_p)]),
     "emad_client_close": (None, [c_void_p]),

@@ -11,15 +11,17 @@ from typing import Any
 
 import torch
 
+from .._calls.shared_home import node_url
 from .._client import Client
 from .._connection import link_of
 from .._errors import Error, NoModelError
 from .._group.copies import Copies, is_replicated, replicas_of
-from .._group.shards import Daemon, Plan
+from .._group.shards import Plan
 from .._group.split import Split, claim, has_one_name, refusal, split_of
 from .._models.modules import canonical_name, data_parallel_group, default_name
 from .._models.stages import is_deepspeed_stage
 from .._ranks.held import is_flat_shard, is_spread
+from .._ranks.meeting import Meeting
 from .._ranks.placement import Placement, is_placeable, placement_of
 from .._warn import ModelWarning, warn
 from .module_source import ModuleSource
@@ -53,24 +55,59 @@ class Setup:
     """A module that the user supplies to hold the EMA. The EMA starts from its values."""
 
 
-def open_session(source: WeightSource, options: Options, setup: Setup) -> Session:
-    clients: list[Client] = []
+class _Connector:
+    """Connects on first use, so that a sharded job can choose its daemons before it starts any."""
 
-    def connect() -> Client:
-        clients[:] = clients or [options.client or Client(options.url, options.timeout)]
-        return clients[0]
+    def __init__(self, options: Options) -> None:
+        self._options = options
+        self._client: Client | None = None
+        self._node_url: str | None = None
 
-    def daemon() -> tuple[int, Collection[str]]:
+    def choose_node(self) -> None:
+        """Selects this node's daemon for a sharded model. This is a collective: all ranks must call it."""
+        options, start = self._options, Meeting.at_start(self._options.group)
+
+        def gather(mine: Any) -> list[Any]:
+            every: list[Any] = [None] * torch.distributed.get_world_size(options.group)
+            with start.collective():
+                torch.distributed.all_gather_object(every, mine, group=options.group)
+            return every
+
+        url = options.client.url if options.client else options.url
+        self._node_url = node_url(torch.distributed.get_rank(options.group), not url, gather)
+        start.leave()
+
+    def connect(self) -> Client:
+        options = self._options
+        if self._client is None and self._node_url:
+            timeout = link_of(options.client).timeout if options.client else options.timeout
+            self._client = Client(self._node_url, timeout)
+        elif self._client is None:
+            self._client = options.client or Client(options.url, options.timeout)
+        return self._client
+
+    def daemon(self) -> tuple[int, Collection[str]]:
         """Returns the daemon's instance id and the stored run's tensor names.
 
         This is a callback so that Plan() can catch a connection error and send it to the other ranks. All ranks then
         raise, and none is left waiting in a collective.
         """
-        instance = connect().ping().instance
+        options, instance = self._options, self.connect().ping().instance
         with contextlib.suppress(NoModelError):
             if options.name is not None and options.resume != "never":
-                return instance, names_in(connect().show(options.name)["tensors"])
+                return instance, names_in(self.connect().show(options.name)["tensors"])
         return instance, ()
+
+    def reset(self) -> None:
+        """Closes the connection, unless it is the user's, and forgets the node."""
+        if self._client is not None and self._client is not self._options.client:
+            self._client.close()
+        self._client = self._node_url = None
+
+
+def open_session(source: WeightSource, options: Options, setup: Setup) -> Session:
+    connector = _Connector(options)
+    connect, daemon = connector.connect, connector.daemon
 
     @functools.cache
     def stores_infinity() -> bool:
@@ -81,9 +118,13 @@ def open_session(source: WeightSource, options: Options, setup: Setup) -> Sessio
         if isinstance(source, ModuleSource):
             source.stores_infinity = stores_infinity
             _refuse_single_stage(source, options)
-        placement = _placement(source, options, setup, daemon) if isinstance(source, ModuleSource) else None
+        placement = _placement(source, options, setup, connector) if isinstance(source, ModuleSource) else None
+        if placement is None:
+            connector.reset()
         split = None if placement is not None else _split(source, setup)
         if isinstance(source, ModuleSource) and _is_sharded(source, options, split, placement):
+            if placement is None:
+                connector.choose_node()
             # If daemon() fails here, ignore it. Plan() below calls it again, and raises the error on all ranks.
             with contextlib.suppress(Error):
                 source.choose(lambda: daemon()[1])
@@ -105,8 +146,7 @@ def open_session(source: WeightSource, options: Options, setup: Setup) -> Sessio
             name = default_name(source.kind) if options.name is None else options.name
         return Session(connect(), name, source, topology, options, setup.schedule)
     except BaseException:
-        if clients and options.client is None:
-            clients[0].close()
+        connector.reset()
         raise
 
 
@@ -125,7 +165,7 @@ def _refuse_single_stage(source: ModuleSource, options: Options) -> None:
         )
 
 
-def _placement(source: ModuleSource, options: Options, setup: Setup, daemon: Daemon) -> Placement | None:
+def _placement(source: ModuleSource, options: Options, setup: Setup, connector: _Connector) -> Placement | None:
     """For a Megatron model, sets `source.placement` to the positions of this rank's shards in the whole model.
 
     Returns that placement if the ranks can share one EMA of the whole model, and otherwise None. To share one, all
@@ -148,10 +188,11 @@ def _placement(source: ModuleSource, options: Options, setup: Setup, daemon: Dae
         is_whole = options.name is not None and has_one_name(options.name)
     if not is_whole:
         return None
+    connector.choose_node()
     placement = source.placement
     with contextlib.suppress(Error):  # Registering with the daemon raises the same error later.
         # Detect a run from an earlier release, which named tensors as in this rank's module, not the whole model.
-        known, keys = set(daemon()[1]), {part.key for parts in placement.values() for part in parts}
+        known, keys = set(connector.daemon()[1]), {part.key for parts in placement.values() for part in parts}
         is_older = bool(known) and known <= placement.keys() and not keys <= known
     per_rank: list[Any] = [None] * world
     torch.distributed.all_gather_object(per_rank, (failure, is_older), group=options.group)

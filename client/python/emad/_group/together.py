@@ -91,7 +91,7 @@ def choose_step(plan: Plan, client: Client, model: str, profile: str, refusal: s
     common = min(part.step for part in parts)
     if mine.step > common:
         try:
-            client.view(model, profile, step=common, tensors=[]).close()
+            client.view(model, profile, step=common, tensors=[], part=True).close()
         except NoVersionError:
             return mine.step
     return common

@@ -27,6 +27,7 @@ pytest.importorskip("transformers")
 import emad.lightning
 import emad.transformers
 from conftest import IMPORT_PATH, WAIT_SECONDS
+from emad._adapters.for_callbacks import CallbackEMA
 from lightning_package import ModelCheckpoint, pl
 from lightning_runs import REVALIDATED, ModelParallelStrategy, Net, Sharded
 from ranks import run_ranks
@@ -198,6 +199,56 @@ def bench() -> Iterator[CallbackBench]:
 )
 def test_one_process_resumes(bench: CallbackBench, case: Case) -> None:
     bench.check(case)
+
+
+@contextlib.contextmanager
+def as_before_0_3() -> Iterator[None]:
+    """The callbacks had ModelEMA's schedule, and did not record its form in their checkpoints."""
+    extras = CallbackEMA.extras
+
+    def without_form(*arguments: Any, **options: Any) -> dict[str, Any]:
+        return {key: one for key, one in extras(*arguments, **options).items() if key != "is_fused"}
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.delattr(CallbackEMA, "_schedule_of")
+        patch.setattr(CallbackEMA, "extras", without_form)
+        yield
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_old", [False, True])
+@pytest.mark.parametrize("train", [with_lightning, with_trainer])
+def test_one_process_resumes_in_the_form_of_its_checkpoint(
+    client: emad.Client, name: str, tmp_path: Path, train: Any, is_old: bool
+) -> None:
+    def run(folder: str, checkpoint: Path | None, name: str, is_old: bool = False) -> Path:
+        with as_before_0_3() if is_old else contextlib.nullcontext():
+            return train(tmp_path / folder, torch.float32, checkpoint, name=name, client=client, decay=0.9, tau=5)
+
+    def result(name: str) -> tuple[bool, Any]:
+        return "form=fused" in client.show(name)["profiles"][0]["schedule"], outcome(client, name)
+
+    checkpoint = run("whole", None, name, is_old)
+    expected = not is_old, outcome(client, name)
+    for place in ("stored", "absent", "archived"):
+        if place == "archived":
+            run("other", None, name, not is_old)
+            assert result(name)[0] == is_old
+        run(place, checkpoint, its_name := name + "-new" * (place == "absent"))
+        assert result(its_name) == expected, place
+
+
+@pytest.mark.parametrize("options", [{}, {"resume": "adapt"}, {"profiles": SLOW}, {"resume": "never"}], ids=str)
+def test_a_stored_run_keeps_its_form_and_a_new_one_its_constants(client: emad.Client, name: str, options: Any) -> None:
+    model = torch.nn.Linear(16, 16)
+    for kind, given in ((emad.torch.ModelEMA, {}), (CallbackEMA, options)):
+        with kind(model, decay=0.98, tau=5, name=name, client=client, **given) as ema:
+            for _ in range(20):
+                torch.nn.init.normal_(model.bias)
+                ema.update(model)
+            state, is_new = ema.state_dict(), given.get("resume") == "never"
+        assert ("form=fused" in client.show(name)["profiles"][0]["schedule"]) == is_new
+        assert torch.equal(state["ema"]["weight"], model.weight) == is_new
 
 
 def check_with_ranks(daemon: Any, cases: list[Case]) -> None:

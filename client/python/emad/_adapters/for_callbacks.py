@@ -12,6 +12,7 @@ from .._ema import state as states
 from .._ema.arguments import name_of, number
 from .._ema.module_source import ModuleSource
 from .._ema.options import Options
+from .._ema.record import Phase, Schedule
 from .._ema.score_feed import ScoreFeed
 from .._ema.setup import Setup
 from .._models.modes import Modes
@@ -30,11 +31,14 @@ from .._ranks.shard_values import unsharded, whole_of
 from .._warn import ModelWarning, warn
 from .model_ema import ModelEMA
 
+_FUSED = ",form=fused"
+
 
 class CallbackEMA(ModelEMA):
     """A ModelEMA that copies integer buffers, like Lightning's WeightAveraging, and supports models that change."""
 
     _trainable_only = False
+    _schedules: dict[bool | None, Schedule]  # The schedule for each value of a checkpoint's "is_fused".
 
     def __init__(self, model: torch.nn.Module, **options: Any) -> None:
         super().__init__(model, **options)
@@ -78,7 +82,7 @@ class CallbackEMA(ModelEMA):
         if not (is_saved or self.is_sharded):
             return {}
         state = self._engine.state(with_values)
-        extras = states.extras_of(state)
+        extras = {**states.extras_of(state), "is_fused": _FUSED in self._engine.specification}
         extras["profiles"] = {name: unsharded(values, is_saved) for name, values in extras["profiles"].items()}
         if with_values:
             extras["values"] = unsharded(state.values, is_saved)
@@ -113,11 +117,15 @@ class CallbackEMA(ModelEMA):
         """Resumes the run that saved a checkpoint.
 
         `extras` is the saved result of extras(), or None if an earlier release or another library wrote the checkpoint.
+        It is {} if the values are those of the stored run, which then keeps its schedule.
         """
         state = states.with_extras((extras or {}).get("values", values), updates, None, extras)
         # An empty state is allowed, and makes the EMA start from the model's weights.
         state = dataclasses.replace(state, is_as_saved="values" not in (extras or {}), is_strict=bool(state.values))
-        self._engine.reconfigure(state=state)
+        # A checkpoint without extras says nothing of its form, so a stored run's form counts, if there is one.
+        keeps_form = extras == {} or (extras is None and self._engine.session.record.phase is not Phase.FRESH)
+        schedule = None if keeps_form else self._schedules.get((extras or {}).get("is_fused"))
+        self._engine.reconfigure(schedule, state)
 
     def following(self, model: torch.nn.Module, optimizer: Any) -> CallbackEMA:
         """Returns this EMA, or a new one that replaces it if the model's tensors have changed, as after pruning.
@@ -155,6 +163,16 @@ class CallbackEMA(ModelEMA):
             trainable_only=self._trainable_only,
             skips_teacher=True,
         )
+
+    def _schedule_of(self, module: torch.nn.Module, options: Options) -> Schedule:
+        """New runs average as lerp() does. YOLO's formula rounds twice, so that tensors drift which never change."""
+        inherited, self._schedules = super()._schedule_of(module, options), {}
+        if options.own_schedule is not None:
+            return inherited
+        unfused = inherited.specification.removesuffix(_FUSED)
+        fused = Schedule(unfused + _FUSED, takes_updates=True, unfused=unfused)
+        self._schedules = {True: fused, False: Schedule(unfused, takes_updates=True), None: inherited}
+        return fused
 
     def _setup_of(self, setup: Setup) -> Setup:
         return dataclasses.replace(setup, is_callback=True)

@@ -55,6 +55,8 @@ class Schedule:
     """Per-tensor rules that are appended to every profile, after the user's own rules."""
     marked: frozenset[str] = frozenset()
     """The canonical names of the tensors to which a rule with the pattern `@marked` applies."""
+    unfused: str | None = None
+    """`specification` without form=fused. A stored YOLO run that is not fused gets this, even if it is adapted."""
 
 
 class Record(NamedTuple):

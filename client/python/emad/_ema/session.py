@@ -265,9 +265,9 @@ class Session:
         """
         with self.locking_name():
             self._close_trainer()
-            first_step = self._first_step()
+            first_step, preferred = self._first_step(), self._in_stored_form()
             specification, mine, refusal = self.topology.together(
-                lambda: self._join(resume, updates, first_step), "register its part of the model"
+                lambda: self._join(resume, updates, first_step, preferred), "register its part of the model"
             )
         per_rank = self.topology.gather("how the run differs", (mine, str(refusal)))
         mismatch, text = max(per_rank, key=lambda one: _WORST_LAST.index(one[0]))
@@ -468,14 +468,25 @@ class Session:
         with contextlib.suppress(NoProfileError):
             trainer.seed(profile, values, updates=seed.updates, step=step, calls=seed.calls, dtype=dtype)
 
-    def _join(self, resume: str, updates: int, first_step: Any) -> tuple[str, Mismatch, Error | None]:
+    def _in_stored_form(self) -> str:
+        """Returns the script's schedule in the form in which the stored run rounds. All ranks must call it."""
+        schedule, stored = self.record.schedule, ""
+        if schedule.unfused is None:
+            return schedule.specification
+        with contextlib.suppress(Error):  # Registering reports the error.
+            rows = self.client.show(self.name)["profiles"]
+            stored = next((row["schedule"] for row in rows if row["name"] == self.options.profile), "")
+        is_unfused = stored.startswith("yolo") and "form=fused" not in stored
+        return schedule.unfused if any(self.topology.gather("the stored form", is_unfused)) else schedule.specification
+
+    def _join(self, resume: str, updates: int, first_step: Any, preferred: str) -> tuple[str, Mismatch, Error | None]:
         """Registers this rank.
 
         Returns the schedule to use, how the run differs from the script, and the daemon's error.
         """
         weights, schedule = self.source.named(), self.record.schedule
         first_refusal = None
-        for specification in (schedule.specification, *schedule.alternatives):
+        for specification in (preferred, *schedule.alternatives):
             try:
                 self._register(weights, updates, resume, "refuse", self.profiles(updates, specification), first_step)
                 return specification, "none", None
@@ -483,13 +494,13 @@ class Session:
                 shown = self.show()
                 if shown is None:
                     raise
-                return schedule.specification, "layout" if self._has_same_tensors(shown) else "tensors", refusal
+                return preferred, "layout" if self._has_same_tensors(shown) else "tensors", refusal
             except ProfileError as refusal:
                 if refusal.reason != "profiles":
                     raise
                 first_refusal = first_refusal or refusal
         self._register(weights, updates, resume, "refuse", self.profiles_at_daemon(), first_step)
-        return schedule.specification, "profiles", first_refusal
+        return preferred, "profiles", first_refusal
 
     def _has_same_tensors(self, shown: Mapping[str, Any]) -> bool:
         stored = {row["name"]: tuple(row["shape"]) for row in shown["tensors"]}

@@ -5,13 +5,16 @@ The race aborts the process with "malloc(): unaligned tcache chunk detected", al
 
 import os
 
+import torch
 import torch.distributed as dist
+
+HAS_RACE = torch.__version__.startswith("2.13.")
 
 
 def use_one_worker():
     """Gives each later gloo group one worker thread. init_process_group() has no option for that."""
     gloo = getattr(dist, "ProcessGroupGloo", None)
-    if gloo is None:
+    if gloo is None or not HAS_RACE:
         return
     construct = gloo.__init__
 

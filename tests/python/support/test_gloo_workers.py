@@ -1,7 +1,8 @@
 """The ranks that tests start have gloo groups with one worker thread."""
 
 import pytest
-from ranks import need_dcp, need_gloo, run_ranks
+from gloo_workers import HAS_RACE
+from ranks import need_gloo, run_ranks
 
 PROGRAM = """
 import torch, torch.distributed as dist
@@ -12,7 +13,7 @@ for group in (dist.group.WORLD, dist.new_group()):
 """
 
 
-@need_dcp
+@pytest.mark.skipif(not HAS_RACE, reason="the race is known only in PyTorch 2.13")
 @need_gloo
 @pytest.mark.long
 def test_each_group_has_one_worker(daemon):

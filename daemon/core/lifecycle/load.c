@@ -10,6 +10,8 @@
 #include "daemon/core/catalog/catalog.h"
 #include "daemon/core/catalog/model_list.h"
 #include "daemon/core/lifecycle/admit.h"
+#include "daemon/core/common/attributes.h"
+#include "daemon/core/model/scores.h"
 #include "daemon/core/model/average_id.h"
 #include "daemon/core/model/update/version_notes.h"
 #include "daemon/core/state/service_state.h"
@@ -203,6 +205,11 @@ static void publish(struct service *service, const struct instant *now, struct l
 
 	generation_slot_write(generation, slot);
 	saved_state_restore(model, generation);
+	/* A shard's version before the newest is written first, and its manifest already has the newest one's scores.
+	 */
+	if (model->facts.attributes && attributes_nodes(model->facts.attributes, NULL) > 1)
+		scores_note_branch(model->facts.scores, generation->step,
+				   lineage_branch(&model->facts.lineage, NO_STEP));
 	/* A crash may have lost later steps of this branch. */
 	facts_fork(&model->facts, &service->host, model->facts.step, 0);
 	update_continue(&model->update, generation->version);

@@ -501,3 +501,13 @@ bool scores_drop_behind(struct json_t *scores, uint64_t step, struct kept_versio
 	}
 	return false;
 }
+
+void scores_note_branch(struct json_t *scores, uint64_t step, uint64_t branch)
+{
+	struct score at;
+
+	/* Without memory a row stays as it is. */
+	for (size_t i = 0; branch != 0 && scores_read(scores, i, &at); i++)
+		if (at.step > step && at.branch == 0)
+			(void)json_array_append_new(json_array_get(rows_of(scores), i), json_integer((json_int_t)branch));
+}

@@ -114,3 +114,6 @@ bool scores_drop_step(struct json_t *scores, uint64_t step, struct kept_version 
  * called until it returns false.
  */
 bool scores_drop_behind(struct json_t *scores, uint64_t step, struct kept_version *ret_version);
+
+/* Adds their branch to the rows after `step`, so that they can be told from those of steps that are computed again. */
+void scores_note_branch(struct json_t *scores, uint64_t step, uint64_t branch);

@@ -236,7 +236,9 @@ class Actions:
         shown, of_job = session.show() or {}, session.mark["lineage"]
         if shown.get("step") is None:
             return False, ""
-        last, at_daemon, mark = min(step, shown["step"]), shown.get("lineage", ""), session.stored_mark()[0]
+        scored = (row["step"] for metric in shown.get("scores", {}).values() for row in metric["scores"])
+        last = min(step, max([shown["step"], *scored]))  # A kill may have lost a step, but not its score.
+        at_daemon, mark = shown.get("lineage", ""), session.stored_mark()[0]
         shared = lineage.shared_step(lineage.of_job(mark, at_daemon, shown["step"]), of_job, last)
         if shared is None and session.topology.has_other_nodes:
             return False, ""

@@ -8,7 +8,10 @@
 #include "client/stored/stored_run.h"
 
 #include <errno.h>
+#include <libgen.h>
+#include <limits.h>
 #include <stdlib.h>
+#include <string.h>
 
 struct reports {
 	const char *model;
@@ -70,6 +73,35 @@ static int nodes_scores(struct emad_client *client, const char *model, int timeo
 	return code;
 }
 
+/*
+ * If the model is a DDP node's copy, NAME+rankN, its scores include those of rank 0's run NAME. These are read from the
+ * shared state directory, because the daemon would load that whole run to answer.
+ */
+static int copy_scores(struct emad_client *client, const char *model, int timeout_ms, char **ret_json,
+		       struct reason *reason)
+{
+	struct request request = {.operation = OP_SHOW};
+	char *texts[2] = {NULL}, original[MODEL_NAME_BYTES_MAX + 1], path[PATH_MAX];
+	int code = client_model_json(client, &request, model, timeout_ms, &texts[1], reason);
+	const struct json_slice shown = json_slice_of(texts[1]);
+	const struct json_slice mark = json_slice_member(json_slice_member(shown, "attributes"), "emad.nodes");
+	const struct json_slice directory = json_slice_member(json_slice_member(shown, "checkpoint"), "directory");
+
+	if (code)
+		return code;
+	(void)snprintf(original, sizeof(original), "%.*s", (int)(strrchr(model, '+') - model), model);
+	if (json_slice_is(json_slice_member(mark, "copy"), "true") && json_slice_string(directory, path, sizeof(path)))
+		(void)stored_report(dirname(dirname(path)), original, &texts[0], &(struct reason){""});
+	if (!texts[0]) {
+		*ret_json = texts[1];
+		return 0;
+	}
+	code = scores_merge(&(struct reports){.model = model, .texts = texts}, 2, ret_json);
+	free(texts[0]);
+	free(texts[1]);
+	return code;
+}
+
 static int arguments_check(const struct emad_client *client, const char *model, char **ret_json, struct reason *reason)
 {
 	int code = client_check(client, reason);
@@ -103,6 +135,8 @@ int emad_scores_json(struct emad_client *client, const char *model, int timeout_
 		code = stored_report(client->directory, model, ret_json, &reason);
 	else if (client->node_count > 0)
 		code = nodes_scores(client, model, timeout_ms, ret_json, &reason);
+	else if (strstr(model, "+rank"))
+		code = copy_scores(client, model, timeout_ms, ret_json, &reason);
 	else
 		code = scores_ask(client, model, timeout_ms, ret_json, &reason);
 	return error_report(code, &reason);

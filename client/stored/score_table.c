@@ -14,6 +14,7 @@
 struct score_row {
 	uint64_t step;
 	struct json_slice name, profile, value;
+	struct json_slice version; /* the name of its version in a daemon's report; empty: MODEL@STEP */
 	bool is_lower_better;
 	bool is_kept; /* its version is on disk */
 	bool is_written;
@@ -40,6 +41,7 @@ static int row_add(struct score_table *table, struct score_row row)
 		struct score_row *known = &table->rows[i];
 
 		if (json_slice_equal(known->name, row.name) && json_slice_equal(known->profile, row.profile)) {
+			known->version = known->is_kept ? known->version : row.version;
 			known->is_kept |= row.is_kept;
 			return 0;
 		}
@@ -95,6 +97,7 @@ static int reported_add(struct score_table *table, struct json_slice name, struc
 		.profile = json_slice_member(item, "profile"),
 		.value = json_slice_member(item, "value"),
 		.is_lower_better = json_slice_is(json_slice_member(metric, "lower"), "true"),
+		.version = json_slice_member(item, "model"),
 		.is_kept = is_string(json_slice_member(item, "model")),
 	};
 
@@ -156,7 +159,9 @@ static void row_write(const struct score_row *row, FILE *text)
 static void version_write(const struct score_row *row, const char *model, FILE *text)
 {
 	row_write(row, text);
-	if (row->is_kept)
+	if (is_string(row->version))
+		fprintf(text, ",\"model\":%.*s", (int)row->version.bytes, row->version.text);
+	else if (row->is_kept)
 		fprintf(text, ",\"model\":\"%s@%" PRIu64 "\"", model, row->step);
 	else
 		fputs(",\"model\":null", text);

@@ -18,6 +18,7 @@
 #include <errno.h>
 #include <inttypes.h>
 #include <math.h>
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/stat.h>
@@ -55,6 +56,7 @@ static bool part_is_usable(const struct part *part, const void *model)
 
 static int path_add(struct parts *parts, const char *path, const char *model, struct reason *reason)
 {
+	const char *suffix = model ? strstr(model, "+rank") : NULL;
 	const uint32_t before = parts->count;
 	struct stat facts;
 	int code;
@@ -70,6 +72,13 @@ static int path_add(struct parts *parts, const char *path, const char *model, st
 	if (code)
 		return code;
 	parts_filter(parts, before, part_is_usable, model);
+	/* A DDP node's copy, NAME+rankN, has the snapshots of rank 0's run. */
+	if (parts->count == before && suffix) {
+		char original[MODEL_NAME_BYTES_MAX + 1];
+
+		snprintf(original, sizeof(original), "%.*s", (int)(suffix - model), model);
+		return path_add(parts, path, original, reason);
+	}
 	if (parts->count == before)
 		return reason_set(reason, -ENOENT,
 		                  "%s has no post-hoc snapshots%s%.200s: train with posthoc=1000, or with a profile "

@@ -86,3 +86,20 @@ uint32_t attributes_nodes(const char *json, uint32_t *ret_node)
 	json_decref(root);
 	return count > 1 ? (uint32_t)count : 1;
 }
+
+bool attributes_copy_of(const char *json, const char *name, char ret_original[MODEL_NAME_BYTES_MAX + 1])
+{
+	const char *suffix = strrchr(name, '+');
+	struct reason reason;
+	json_t *root = NULL;
+	bool is_copy;
+
+	strcpy(ret_original, name);
+	if (!suffix || !json || json_text_parse(json, strlen(json), &root, &reason) != 0)
+		return false;
+	is_copy = json_is_true(json_object_get(json_object_get(root, "emad.nodes"), "copy"));
+	json_decref(root);
+	if (is_copy)
+		ret_original[suffix - name] = '\0';
+	return is_copy;
+}

@@ -4,9 +4,11 @@
  */
 #pragma once
 
+#include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 
+#include "proto/wire/limits.h"
 #include "proto/wire/status.h"
 
 /*
@@ -24,3 +26,9 @@ uint64_t metadata_weights(const char *json, uint64_t pushed);
  * ret_node: which of them this is, from 0; may be NULL.
  */
 uint32_t attributes_nodes(const char *json, uint32_t *ret_node);
+
+/*
+ * Whether the model NAME+rankN is a DDP node's copy of the run NAME in the same state directory, as its attributes say.
+ * ret_original gets NAME if so, and the model's own name otherwise. json may be NULL.
+ */
+bool attributes_copy_of(const char *json, const char *name, char ret_original[MODEL_NAME_BYTES_MAX + 1]);

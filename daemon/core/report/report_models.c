@@ -385,11 +385,12 @@ static json_t *snapshot_dir(const struct service *service, const struct model *m
 static json_t *posthoc_dirs(bool *whole, const struct service *service, const struct model *model)
 {
 	json_t *parent = snapshot_dir(service, model), *rows = json_array();
+	const bool has_all = model->checkpoint.owns || snapshots_are_borrowed(model);
 
 	*whole = *whole && parent;
-	if (json_is_string(parent) && model->checkpoint.owns)
+	if (json_is_string(parent) && has_all)
 		report_append(whole, rows, json_incref(parent));
-	for (uint32_t p = 0; json_is_string(parent) && !model->checkpoint.owns && p < model->geometry->profile_count; p++) {
+	for (uint32_t p = 0; json_is_string(parent) && !has_all && p < model->geometry->profile_count; p++) {
 		const struct profile *profile = &model->geometry->profiles[p];
 		const struct snapshot_profile *kept = on_disk_snapshots(model, profile->name);
 

@@ -9,6 +9,7 @@
 
 #include "daemon/core/catalog/catalog.h"
 #include "daemon/core/catalog/steps.h"
+#include "daemon/core/common/attributes.h"
 #include "daemon/core/store/catalog_scan.h"
 #include "daemon/core/store/job.h"
 #include "proto/util/name.h"
@@ -55,6 +56,20 @@ static int version_take(struct call *call, const struct stored_directory *versio
 	return 0;
 }
 
+/* A DDP node's copy leaves its best versions to rank 0's run. Returns false if the catalog has to read that first. */
+static bool original_search(struct call *call, const struct model *model, uint64_t step,
+			    const struct stored_directory **version)
+{
+	char original[MODEL_NAME_BYTES_MAX + 1];
+
+	if (*version || !model || !attributes_copy_of(model->facts.attributes, model->name, original))
+		return true;
+	if (!catalog_knows(call->service, call->now, original))
+		return false;
+	*version = steps_version(call->service, original, step);
+	return true;
+}
+
 /* For the field `step`. Memory comes first, and a step that the run has not reached is waited for. */
 static int step_resolve(struct call *call, struct request *request, char *name)
 {
@@ -72,6 +87,8 @@ static int step_resolve(struct call *call, struct request *request, char *name)
 	if (!model && run && run->summary.step <= request->step)
 		return 0;
 	version = steps_version(service, name, request->step);
+	if (!original_search(call, model, request->step, &version))
+		return catalog_await(call);
 	return version ? version_take(call, version, request, name) : 0;
 }
 
@@ -92,6 +109,8 @@ static int name_resolve(struct call *call, struct request *request, char *name, 
 	const struct stored_directory *version = steps_version(service, run, step);
 	const bool is_held = model && held_slot(call, model, step) >= 0;
 
+	if (!original_search(call, model, step, &version))
+		return catalog_await(call);
 	if (version && !is_held)
 		return version_take(call, version, request, name);
 	if ((model && resolve_slot(call, model, step) >= 0) || steps_checkpoint(service, run, step)) {

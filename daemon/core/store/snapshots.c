@@ -9,6 +9,7 @@
 #include <stdio.h>
 #include <string.h>
 
+#include "daemon/core/common/attributes.h"
 #include "daemon/core/common/retention.h"
 #include "daemon/core/model/memory/saved_state.h"
 #include "daemon/core/model/model.h"
@@ -76,7 +77,17 @@ static struct snapshot_profile *find(struct model *model, const char *profile)
 
 void snapshots_directory(const struct model *model, char ret_directory[SNAPSHOTS_DIRECTORY_BYTES_MAX])
 {
-	snprintf(ret_directory, SNAPSHOTS_DIRECTORY_BYTES_MAX, "snapshots/%s", model->name);
+	char owner[MODEL_NAME_BYTES_MAX + 1];
+
+	(void)attributes_copy_of(model->facts.attributes, model->name, owner);
+	snprintf(ret_directory, SNAPSHOTS_DIRECTORY_BYTES_MAX, "snapshots/%s", owner);
+}
+
+bool snapshots_are_borrowed(const struct model *model)
+{
+	char owner[MODEL_NAME_BYTES_MAX + 1];
+
+	return attributes_copy_of(model->facts.attributes, model->name, owner);
 }
 
 /* Forgets the profiles that the model no longer has: a later profile of the same name starts anew. */
@@ -216,7 +227,7 @@ static void begin(struct service *service, const struct instant *now, struct mod
 	const struct slot_header *newest = versions_newest(&model->versions);
 	int code;
 
-	if (profiles == 0)
+	if (profiles == 0 || snapshots_are_borrowed(model))
 		return;
 	if (is_closed(service, model)) {
 		skip(service, model, profiles);

@@ -55,5 +55,8 @@ void snapshots_rewind_if_due(struct service *service, const struct instant *now,
 enum { SNAPSHOTS_DIRECTORY_BYTES_MAX = 16 + MODEL_NAME_BYTES_MAX };
 void snapshots_directory(const struct model *model, char ret_directory[SNAPSHOTS_DIRECTORY_BYTES_MAX]);
 
+/* Whether the model is a DDP node's copy, which writes no snapshots. Its directory is then that of rank 0's run. */
+bool snapshots_are_borrowed(const struct model *model);
+
 /* Whether a file is about to be written, or those of abandoned steps are about to be moved aside. */
 bool snapshots_are_pending(const struct service *service, const struct model *model);

@@ -5,6 +5,7 @@ EMAD_TEST_LIVES=FIRST:END plays the random lives with these seeds.
 
 import os
 import random
+import shutil
 from dataclasses import replace
 
 import emad
@@ -95,7 +96,7 @@ def play(directory, disks, launches):
         assert [one["warned"] for one in reports] == [[]] * len(reports)
         assert reports[0]["name"] == NAME and len({one["header"] for one in reports}) == 1
         if launch.first and disks != "local":
-            assert sum("best versions" in line for one in reports for line in one["logged"]) == (disks == "empty")
+            assert sum("earlier scores" in line for one in reports for line in one["logged"]) == (disks == "empty")
     whole = uninterrupted(launches)
     reference.launch(whole)
     assert_same(cluster, reference, "export")
@@ -170,6 +171,17 @@ def test_a_state_brings_its_archived_run_back(tmp_path, parallelism, between):
     reference.launch(uninterrupted(launches[::2]))
     assert_same(cluster, reference, "export", "--best", "loss")
     assert_same(cluster, reference, "posthoc", "--std", "0.2")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("first, scores", [(12, {24: 2}), (16, {16: 1, 24: 2})])
+def test_a_kill_between_the_two_checkpoints_that_a_score_writes(tmp_path, first, scores):
+    cluster, options = Cluster(tmp_path, "local"), {"every": 4}
+    cluster.launch(Launch("ab", 0, 16, saves=[12, 16], scores={16: 1}, is_killed=True, options=options))
+    for newest in cluster.state.glob(f"*/checkpoints/run%net/{16:020}-*"):
+        shutil.rmtree(newest)
+    cluster.launch(Launch("ab", first, 24, scores={24: 2}, data=OTHER_DATA, options=options))
+    assert scores_of(cluster) == scores
 
 
 STAGGERED = Launch("ab", 0, 40, saves=[8, 40], scores={8: 1}, written={24: [0], 40: [1]}, is_killed=True)

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 import emad.torch
 import torch
 import torch.distributed as dist
+from emad._ema import copy_scores
 from torch import nn
 
 with contextlib.suppress(ImportError):  # imported here once, and not by each rank
@@ -39,6 +40,7 @@ class Launch:
     is_killed: bool = False
     loads_ema: bool = True
     has_optimizer: bool = True
+    before_close: object = None  # a function of the EMA and a client, whose result is reported
     options: dict = field(default_factory=dict)
 
 
@@ -92,6 +94,7 @@ def train(launch, node, report):
         net.load_state_dict(state["model"])
         if launch.loads_ema:
             ema.load_state_dict(state["ema"])
+    dist.barrier()  # as the first backward pass is
     for step in range(launch.first + 1, launch.last + 1):
         optimizer.step()
         ema.fence()
@@ -110,6 +113,7 @@ def train(launch, node, report):
         if node in launch.written.get(step, ()):
             client.checkpoint(ema.name)
         dist.barrier()
+    report["result"] = launch.before_close and launch.before_close(ema, client)
     state = ema.state_dict()
     report.update(name=ema.name, updates=ema.updates, header=state.get("emad", {}).get("header"))
     report["values"] = {name: local(value).numpy() for name, value in state["ema"].items()}
@@ -125,10 +129,12 @@ def run(pipe, launch, rank, environment, directory):
     os.environ.update(environment)
     os.chdir(directory)
     torch.set_num_threads(1)
+    copy_scores._LATE_SECONDS = 240  # A busy machine must not make rank 0 seem to have skipped a score.
     report = {"logged": [], "warned": []}
     handler = logging.Handler()
     handler.emit = lambda record: report["logged"].append(record.getMessage())
     logging.getLogger("emad").addHandler(handler)
+    logging.getLogger("emad").setLevel(logging.INFO)
     warnings.simplefilter("always", RuntimeWarning)
     warnings.showwarning = lambda text, *_: isinstance(text, RuntimeWarning) and report["warned"].append(str(text))
     try:

@@ -22,6 +22,7 @@ LENGTHS = {"posthoc-short": 0.05, "posthoc-long": 0.1}
 _NOTABLE_BYTES = 2**20  # for snapshots this large, report_cost() logs a warning instead of info
 _SNAPSHOTS = 20  # the snapshot count that `emactl tune` recommends; disk estimates assume it
 _CHECKPOINT_KEEP = 2  # the default of checkpoint-keep=, for a daemon that does not report it
+_SHARD_EXTRA = 4  # the checkpoints that a shard may keep beyond that; see daemon/core/store/common_steps.c
 # How many evaluated versions of the EMA the daemon keeps in addition to the best-scoring ones. This is
 # EVALUATED_COUNT_MAX + FORMER_BEST_COUNT_MAX in daemon/core/model/scores.h.
 _OTHER_SCORED = 7
@@ -56,8 +57,11 @@ def is_shard(shown: Mapping[str, Any]) -> bool:
     return bool(shown.get("attributes", {}).get(MARK, {}).get("nodes", 1) > 1)
 
 
-def report_cost(client: Connection, model: str, interval: int) -> None:
-    """Logs how much memory and disk space the post-hoc profiles cost."""
+def report_cost(client: Connection, model: str, interval: int, factors: tuple[float, float] = (1, 1)) -> None:
+    """Logs how much memory and disk space the post-hoc profiles cost.
+
+    `factors` say how many times as much all nodes store as this one: of checkpoints, and of other versions.
+    """
     with contextlib.suppress(Error):  # if the daemon fails, the next update reports it
         shown = client.show(model)
         if any(";copy=*;" in profile["specification"] for profile in shown["profiles"] if profile["name"] in LENGTHS):
@@ -70,19 +74,21 @@ def report_cost(client: Connection, model: str, interval: int) -> None:
         # A checkpoint, or a version that is kept because it was scored, contains all profiles.
         version = sum(profile["image_bytes"] for profile in shown["profiles"])
         # The last checkpoint of a finished run is kept in addition to those that checkpoint-keep= counts.
-        checkpoints = version * ((shown.get("checkpoint") or {}).get("keep", _CHECKPOINT_KEEP) + 1)
+        count = (shown.get("checkpoint") or {}).get("keep", _CHECKPOINT_KEEP) + 1 + _SHARD_EXTRA * is_shard(shown)
+        checkpoints, snapshot, best = version * count * factors[0], size * factors[1], version * factors[1]
         sizes = {
-            "memory": 2 * size, "peak": 3 * size, "disk": size, "total": _SNAPSHOTS * size + checkpoints,
-            "checkpoints": checkpoints, "best": version, "scored": _OTHER_SCORED * version,
+            "memory": 2 * size, "peak": 3 * size, "disk": snapshot, "total": _SNAPSHOTS * snapshot + checkpoints,
+            "checkpoints": checkpoints, "best": best, "scored": _OTHER_SCORED * best,
         }  # fmt: skip
         others = {"model": model, "count": _SNAPSHOTS, "interval": interval, "directory": shown["snapshot_dir"]}
+        others.update(each=" on each node" * (factors[0] > 1), all=" for all nodes" * (factors[0] > 1))
         _log.log(
             logging.WARNING if size >= _NOTABLE_BYTES else logging.INFO,
-            "%(model)s: posthoc= takes %(memory)s more CPU memory (%(peak)s while a snapshot is written). With "
-            "%(count)d snapshots the run takes up to %(total)s of disk: %(disk)s every %(interval)d steps in "
-            "%(directory)s, and %(checkpoints)s for checkpoints. Scores add %(best)s for the best version of each "
-            "metric, and up to %(scored)s for other evaluated versions. After the run: emactl tune --help",
-            {**others, **{key: _size(count) for key, count in sizes.items()}},
+            "%(model)s: posthoc= takes %(memory)s more CPU memory%(each)s (%(peak)s while a snapshot is written). "
+            "With %(count)d snapshots the run takes up to %(total)s of disk%(all)s: %(disk)s every %(interval)d "
+            "steps in %(directory)s, and %(checkpoints)s for checkpoints. Scores add %(best)s for the best version "
+            "of each metric, and up to %(scored)s for other evaluated versions. After the run: emactl tune --help",
+            {**others, **{key: _size(round(count)) for key, count in sizes.items()}},
         )
 
 

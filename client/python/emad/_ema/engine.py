@@ -197,7 +197,7 @@ class Engine:
             # the weights, because the daemon may not have created those EMAs before then.
             interval = self.options.posthoc
             if interval is not None and self._should_report_posthoc_cost():
-                _posthoc.report_cost(self.client, self.name, interval)
+                _posthoc.report_cost(self.client, self.name, interval, self.topology.disk_factors())
 
     def expect_no_update(self) -> None:
         """Turns off the warning that the script has forgotten to call update()."""

@@ -28,6 +28,7 @@ from .._ranks.patience import Patience
 from .._tensors import served_name, served_number
 from .._warn import DaemonWarning, warn
 from .closed import Location
+from .copy_scores import CopyScores
 from .pusher import Pusher
 from .record import Phase
 from .resume import names
@@ -62,6 +63,7 @@ class Reader:
         self._session, self._pusher, self._turns = session, pusher, turns
         # The daemon's latest reason for refusing an update. _settle() keeps it to tell the other nodes only once.
         self._refusal = ""
+        self._copy_scores = CopyScores(session)
         self._abandoned_step = -1  # The step for which a signal handler has given up waiting for the other ranks.
 
     def is_interrupting(self) -> bool:
@@ -186,7 +188,9 @@ class Reader:
         self.flush()
         name = self._locate().version
         with session.client.view(name, profile or session.options.profile, tensors=[], part=True) as view:
-            view.score(scores, lower=lower)
+            with self._copy_scores.storing(view, scores) as own:
+                if own:
+                    view.score(own, lower=lower)
             return view.step
 
     def _locate(self) -> Location:

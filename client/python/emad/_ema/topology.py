@@ -113,6 +113,10 @@ class Topology:
         """Returns the `emad.nodes` attribute of a run with this lineage."""
         return {"lineage": lineage}
 
+    def disk_factors(self) -> tuple[float, float]:
+        """Returns how many times as much all nodes store as this one: of checkpoints, and of other versions."""
+        return 1, 1
+
 
 class Replicated(Topology):
     """Each process has the whole model, as with DDP. Only the first process at each daemon pushes its weights."""
@@ -153,6 +157,12 @@ class Replicated(Topology):
     def launch(self) -> int:
         return self.replicas.launch()
 
+    def mark(self, lineage: str) -> dict[str, Any]:
+        return {"lineage": lineage, **({"copy": True} if self.replicas.shares_directory else {})}
+
+    def disk_factors(self) -> tuple[float, float]:
+        return self.replicas.daemon_counts()
+
 
 class Sharded(Topology):
     """Each rank pushes its own shard to the daemon of its node."""
@@ -191,3 +201,6 @@ class Sharded(Topology):
 
     def mark(self, lineage: str) -> dict[str, Any]:
         return self.plan.mark(lineage)
+
+    def disk_factors(self) -> tuple[float, float]:
+        return self.plan.size_ratio, self.plan.size_ratio

@@ -214,8 +214,12 @@ class Copies:
         self._last: tuple[Note, Writer] | None = None
         self._writer: Writer | None = None  # identifies this process in the notes that it writes
         self._token: object = None  # the shared memory that Writer.token refers to
+        self.shares_directory = False
+        """Whether this rank updates a copy of the EMA in the state directory that has rank 0's run."""
         if self.is_first:
             self._set("launch", secrets.randbits(63))
+            for topic in "daemons", "sharing", "scoring":  # torchrun keeps the store when it restarts the ranks
+                self._set(topic, 0)
 
     def launch(self) -> int:
         """Returns a random number that rank 0 has drawn for this start of the job."""
@@ -224,6 +228,23 @@ class Copies:
     def has_other_daemons(self) -> bool:
         """Returns whether a rank that has created the EMA so far uses another daemon than rank 0."""
         return self.elsewhere is not None or self._add("daemons", 0) > 0
+
+    def daemon_counts(self) -> tuple[int, int]:
+        """Returns how many daemons have the EMA, and how many of them store their own snapshots and best versions."""
+        count = 1 + self._add("daemons", 0)
+        return count, count - self._add("sharing", 0)
+
+    @contextlib.contextmanager
+    def scoring(self) -> Iterator[None]:
+        """Lets the other nodes know that rank 0 is storing a score during the with block."""
+        self._add("scoring", 1)
+        try:
+            yield
+        finally:
+            self._add("scoring", -1)
+
+    def is_scoring(self) -> bool:
+        return self._add("scoring", 0) > 0
 
     def announce_stored_run(self, last_update_us: int) -> None:
         """Lets the other nodes recognize the run that rank 0 has found. Call it before the first note."""
@@ -239,8 +260,9 @@ class Copies:
         row: Mapping[str, Any] = next((row for row in client.list()["models"] if row["model"] == name), {})
         is_claimed = row.get("node") or "job" in row
         # Rank 0 releases the name while it only reads a stored run, so the run may be its own without being claimed.
-        is_shared = is_claimed or row.get("last_update_us") == self._add("stored", 0) > 0
-        return f"{name}+rank{torch.distributed.get_rank()}" if is_shared else name
+        self.shares_directory = bool(is_claimed or row.get("last_update_us") == self._add("stored", 0) > 0)
+        self._add("sharing", int(self.shares_directory))
+        return f"{name}+rank{torch.distributed.get_rank()}" if self.shares_directory else name
 
     def _set(self, topic: str, number: int) -> None:
         if self._store is not None:

@@ -164,6 +164,8 @@ class Plan:
         self.boxes = _boxes_at(here, whole, len(nodes) > 1)
         """Maps each tensor that this node's daemon stores to its position in the full tensor."""
         self.tensors = {key: (box.extent, *whole[box.tensor][1:]) for key, box in self.boxes.items()}
+        self.size_ratio = max(len(nodes), _element_count(every) / max(1, _element_count(here)))
+        """The shards of all nodes together are at most this many times as large as this node's."""
         self.own = _owned(here, self.boxes, whole, self.rank)
         """Maps each tensor that this node's daemon stores to the (offset, extent) of the slices this rank pushes."""
         # The resumed run may store a tied weight once under each of its names. This maps the redundant names to the
@@ -520,6 +522,12 @@ def _layout_of(every: list[_Told], daemons: list[int], own: int) -> dict[str, An
         "shard": shards.index(frozenset(held[own])),
         "shards": len(shards),
     }
+
+
+def _element_count(ranks: list[_Told]) -> int:
+    """Returns how many elements the daemons of these ranks store together."""
+    slices = {(info.daemon, name, box) for info in ranks for name, (*_, boxes) in info.tensors.items() for box in boxes}
+    return sum(math.prod(extent) for _, _, (_, extent) in slices)
 
 
 def _all_tensors(every: list[_Told]) -> dict[str, tuple[tuple[int, ...], torch.dtype, bool]]:

@@ -19,7 +19,7 @@ from ..session import Session
 from ..source import Tensors
 from ..state import Count, Incoming
 from . import held, messages
-from .decision import Action, Decision, Facts, Occasion, Reason, Run
+from .decision import Action, Decision, Occasion, Reason, Run
 from .resumer import Resumer
 
 # A replica that loads a state waits for rank 0's load, because mapping rank 0's copy saves memory. Rank 0 may load much
@@ -55,23 +55,9 @@ class Leader(Resumer):
 
     def open(self) -> None:
         super().open()
-        if self._replicas.elsewhere is None and self._has_run():
+        if self._replicas.elsewhere is None and self._opener.has_run():
             self._replicas.announce_stored_run((self._session.show() or {}).get("last_update_us") or 0)
         self.announce()
-
-    def _report(self, facts: Facts, decision: Decision, state: Incoming | None, cause: str) -> None:
-        super()._report(facts, decision, state, cause)
-        # A loaded state, or weights that match the run, give the same EMA on every node.
-        is_exact = state is not None or decision.reason not in (Reason.ASKED, Reason.NO_RUN)
-        if self._replicas.elsewhere is None or is_exact:
-            return
-        note, writer = self._replicas.elsewhere
-        if note.updates not in (decision.updates, self._inquiry.first.updates):
-            warn(
-                f"'{self._session.name}': the EMA on this host begins at step {decision.updates}, and that on "
-                f"{writer.host} at step {note.updates}, so the hosts evaluate different values. {messages.EXACT}",
-                ResumeWarning,
-            )
 
     def load(self, state: Incoming) -> None:
         self._loads, self._has_loaded = self._loads + 1, True
@@ -88,7 +74,7 @@ class Leader(Resumer):
 
     def assign(self, updates: int) -> None:
         if _is_no_load(self._record, self._pusher, updates):
-            self._resolve_with(Incoming(self._own_values(), updates, is_own=True, is_copy=True))
+            self._opener.resolve_with(Incoming(self._own_values(), updates, is_own=True, is_copy=True))
         else:
             super().assign(updates)
 
@@ -116,7 +102,7 @@ class Leader(Resumer):
             is_rollback=is_open and record.count.updates < max(record.pushed_step, self._highest),
             stored_step=self._inquiry.opening.current.step,
             loads=self._loads,
-            starts_new=None if self._peeked is None else self._peeked.starts_new,
+            starts_new=None if self._pending.peeked is None else self._pending.peeked.starts_new,
             held=None if self.held is None else self.held.address(),
             may_be_undone=self.undo.is_due,
             calls=self._pusher.calls,
@@ -162,7 +148,7 @@ class Follower(Resumer):
             self._follow(notes[-1])
         if self._has_loaded:
             if self.held is not None and not self._has_own_count:  # The count may have changed since the load.
-                self.held = self.held._replace(step=self._pusher.step_of(self._record.count.updates))
+                self._pending.held = self.held._replace(step=self._pusher.step_of(self._record.count.updates))
             return False
         note = self._note
         if self.held is None and note.phase == Phase.LOADED.name:
@@ -171,11 +157,11 @@ class Follower(Resumer):
         if is_settled:
             return False
         if self._record.phase is Phase.FRESH:
-            return self._inquiry.is_loaded_late(self._script)
+            return self._inquiry.is_loaded_late(self._pending.script)
         if note.starts_new is not None:
             return note.starts_new
         is_replaced = self._inquiry.opening.replaces or not note.is_registered
-        return is_replaced or not self._inquiry.expected(self._script).updates
+        return is_replaced or not self._inquiry.expected(self._pending.script).updates
 
     def peek_count(self) -> None:
         if self._note.starts_new is None and self._note.phase == Phase.PENDING.name:
@@ -190,7 +176,7 @@ class Follower(Resumer):
 
     def load(self, state: Incoming) -> None:
         self._loads += 1
-        self._script.start = self._script.start_view = None
+        self._pending.script.start = self._pending.script.start_view = None
         if state.header is not None:
             self._pusher.every.load(state.header.every)
         if state.updates is None and self._record.is_undecided:
@@ -207,7 +193,7 @@ class Follower(Resumer):
             self._keep_copy(state)
             self._session.commit(pushed_step=0)  # The daemon may never reach the step of this state.
         self._has_loaded, self._has_own_count = bool(state.profiles), state.updates is not None
-        self._script.assigned = None
+        self._pending.script.assigned = None
         is_open = note.phase == Phase.OPEN.name and not self._is_own_copy
         self._session.commit(phase=Phase.OPEN if is_open else Phase.LOADED, mismatch="none")
 
@@ -278,8 +264,8 @@ class Follower(Resumer):
         """
         if self._record.phase is Phase.DISPLACED and self._note.phase != Phase.DISPLACED.name:
             self._note = self._await_displaced()
-        done = [Phase.OPEN.name] if self._script.assigned else [Phase.OPEN.name, Phase.FRESH.name]
-        followed, is_update = self._note, self._script.is_updated and not is_provisional
+        done = [Phase.OPEN.name] if self._pending.script.assigned else [Phase.OPEN.name, Phase.FRESH.name]
+        followed, is_update = self._note, self._pending.script.is_updated and not is_provisional
         if self._note.loads < self._loads:  # This rank may have loaded more states than rank 0 ever will.
             self._note = self._catch_up(0)
             self._loads = self._note.loads
@@ -293,8 +279,8 @@ class Follower(Resumer):
         if self._has_loaded and self._is_own_copy:  # flush() has published rank 0's state, which may be another.
             return
         copy = self.held if is_provisional else None
-        self._forget()
-        self.held = copy
+        self._pending.forget()
+        self._pending.held = copy
         self._session.commit_values(phase=Phase.OPEN, mismatch="none")
 
     def _await_displaced(self) -> Note:
@@ -368,7 +354,7 @@ class Follower(Resumer):
 
         Notes are skipped until rank 0 has loaded at least as many state_dicts as this rank has.
         """
-        note, is_update = self._note, self._pusher.is_in_step or self._script.is_updated
+        note, is_update = self._note, self._pusher.is_in_step or self._pending.script.is_updated
         while note.loads < self._loads or not is_wanted(note):
             has_update_failed = is_update and note.has_failed and note.calls >= self._pusher.calls
             if has_update_failed:
@@ -380,7 +366,7 @@ class Follower(Resumer):
 
     def _keep_copy(self, state: Incoming) -> None:
         step = self._pusher.step_of(self._record.count.updates) if state.header is None else state.header.step
-        self.held, self._is_own_copy = held.of_state(self._session, state, step), True
+        self._pending.held, self._is_own_copy = held.of_state(self._session, state, step), True
         self._has_loaded, self._has_own_count = True, state.updates is not None
         self._session.commit_values()
 
@@ -390,8 +376,8 @@ class Follower(Resumer):
         is_kept = self._has_loaded or (is_open and note.may_be_undone and not is_load)
         try:
             if not is_kept:
-                self.held = None
-                self.held = None if note.held is None else held.attach(session, note.held)
+                self._pending.held = None
+                self._pending.held = None if note.held is None else held.attach(session, note.held)
         except LookupError:
             # Rank 0 has already freed the shared-memory copy of the EMA that this note points to. Its next note says
             # what to read instead.
@@ -402,8 +388,8 @@ class Follower(Resumer):
         if note.every is not None:
             self._pusher.every.lower(note.every)
         session.commit(name=note.model, specification=note.schedule, ids=(tuple(note.ids[0]), tuple(note.ids[1])))
-        keeps_count = self._has_loaded and (self._has_own_count or self._script.assigned is not None)
-        takes_count = is_news and not keeps_count and (is_open or self._script.assigned is None)
+        keeps_count = self._has_loaded and (self._has_own_count or self._pending.script.assigned is not None)
+        takes_count = is_news and not keeps_count and (is_open or self._pending.script.assigned is None)
         if takes_count:
             # Reads wait until the daemon has reached `pushed_step`. Use 0 until the run is open, because rank 0 may
             # still roll the run back, and the daemon would then not reach the step in this note.

@@ -1,0 +1,249 @@
+"""Opens a job's run: takes its name, gets the resume decision, has it applied, and reports it."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from dataclasses import replace
+
+from ..._errors import Error
+from ..._models.replaced import warn_if_kept
+from ..._warn import ResumeWarning, warn
+from ..pusher import Pusher
+from ..reader import Reader
+from ..record import Phase
+from ..session import Session
+from ..source import Tensors
+from ..state import Incoming
+from . import messages, names, runs
+from .actions import Actions
+from .decision import (
+    Action,
+    Decision,
+    Facts,
+    Occasion,
+    Reason,
+    Run,
+    starts_from_constructor,
+)
+from .inquiry import Inquiry
+from .pending import Pending
+from .undo import Undo
+
+
+class Opener:
+    def __init__(
+        self,
+        session: Session,
+        pusher: Pusher,
+        reader: Reader,
+        pending: Pending,
+        announce: Callable[[], None],
+        **facts: bool,
+    ) -> None:
+        """`announce` sends the EMA's status to the other DDP replicas."""
+        self._session, self._pusher, self._reader, self._pending = session, pusher, reader, pending
+        self.actions, self.undo, self.announce = Actions(session, pusher, reader), Undo(session), announce
+        self.inquiry = Inquiry(session, pusher, self.actions, is_rerun=pending.use.is_trained, **facts)
+
+    def has_run(self) -> bool:
+        """Whether the daemon may have a run under this name that would be overwritten by sending it a loaded state."""
+        record = self._session.record
+        stored = record.count.updates if record.phase is Phase.OPEN else self.inquiry.opening.current.step
+        is_unknown = record.mismatch in ("layout", "tensors") or self.actions.shards is not None
+        return record.phase is Phase.LOADED or stored > 0 or is_unknown or self.undo.is_due
+
+    def preview(self, occasion: Occasion, state: Incoming | None) -> tuple[Facts, Decision]:
+        """Returns the facts and the decision that opening the run would lead to. All ranks must call it."""
+        self.actions.rejoin_if_lost()
+        facts = self.inquiry.facts(
+            occasion, self._pending.script, self.inquiry.observe_job(self._pending.script), state
+        )[0]
+        decision = self.inquiry.decide(facts)
+        # ADAPT means that the stored run has other dtypes or another sharding than the model. The two cannot be
+        # compared like that, so convert the run and decide again. For an unsharded model, open() has already done so.
+        if decision.action is Action.ADAPT and self._session.has_name:
+            with self.undo.holding():
+                self.undo.begin(is_provisional=True)
+                self.actions.prepare(facts, decision)
+            return self.preview(occasion, state)
+        if decision.action is Action.BRING_BACK:
+            facts = replace(runs.as_if_restored(self._session, facts, decision.run), occasion="use")
+        return facts, self.inquiry.decide(facts)
+
+    def open_run(self, cause: str = "", is_provisional: bool = False) -> None:
+        """Decides on the run and opens it. If `cause` is "edited" or "scored", a warning names it as the trigger."""
+        phase = self._session.record.phase
+        is_waiting = phase in (Phase.PENDING, Phase.LOADED)
+        with self.named(waits=True) if is_waiting else contextlib.nullcontext(phase is Phase.FRESH) as has_name:
+            if not has_name:
+                self.take_new_name()
+            elif phase is Phase.LOADED:
+                self._session.topology.finish(lambda: self.resolve(cause, is_provisional))
+            else:
+                self.resolve(cause, is_provisional)
+
+    def resolve_with(self, state: Incoming) -> None:
+        script, before = self._pending.script, (self._pending.script.state, self._pending.script.assigned)
+        try:
+            script.state, script.assigned = state, None
+            self.resolve()
+        except BaseException:
+            script.state, script.assigned = before
+            raise
+
+    def resolve(self, cause: str = "", is_provisional: bool = False) -> None:
+        """Decides whether to continue, roll back or replace the stored run, and applies that decision.
+
+        Some actions are only a first step, such as restoring an archived run or converting a run's dtypes. After each
+        of those, the decision is made again.
+        """
+        session, script, state = self._session, self._pending.script, self._pending.script.state
+        # On a retry after Ctrl-C, the first attempt may already have opened the run.
+        if self._session.record.phase is Phase.OPEN and state is None:
+            return
+        takes_assigned_count = state is not None and state.updates is None and script.assigned is not None
+        if state is not None and takes_assigned_count:
+            state = replace(state, updates=script.assigned)
+        with self.undo.holding():
+            self.actions.rejoin_if_lost()
+            job, may_bring_back, rollback = self.inquiry.observe_job(script), True, None
+            while True:
+                facts, weights = self.inquiry.facts("use", script, job, state)
+                facts = facts if may_bring_back else replace(facts, archived=())
+                decision = self.inquiry.decide(facts)
+                self.undo.begin(is_provisional)
+                is_rollback = decision.action is Action.ROLL_BACK and (state or facts.mismatch == "profiles")
+                if decision.action not in (Action.BRING_BACK, Action.ADAPT) and not is_rollback:
+                    break
+                may_bring_back = may_bring_back and decision.action is not Action.BRING_BACK
+                if self.actions.prepare(facts, decision) and decision.action is Action.BRING_BACK:
+                    self._report(facts, decision, state, cause)
+                rollback = (facts, decision) if is_rollback and state else rollback
+            inexact = self._conclude(facts, decision, state, weights)
+        self.announce()
+        self._report(*(rollback or (facts, decision)), state, cause)
+        self._warn_if_copies_differ(decision, state)
+        if inexact and not script.missing_profiles_warning.is_reported:
+            self.warn_lacking(facts, decision, inexact)
+        has_outdated_start = (
+            starts_from_constructor(facts, decision) and session.topology.is_first and script.is_replaced()
+        )
+        if has_outdated_start:
+            warn_if_kept(session.name, session.profiles().values(), decision.updates)
+
+    def take_new_name(self) -> None:
+        session, script, name = self._session, self._pending.script, names.choose_another(self._session)
+        state = script.state or (self._pending.held and self._pending.held.state)
+        updates = (state and state.updates) or script.assigned or 0
+        updates = updates if self._pending.held is None else self._session.record.count.updates
+        facts, decision = Facts("use", Run(0)), Decision(Action.START_NEW, Reason.NO_RUN, updates)
+
+        def start() -> None:
+            session.commit(name=name, mismatch="none")
+            session.has_name = True
+            self.actions.conclude(facts, decision, state, script.start or script.first_weights())
+            self._pending.forget()
+
+        session.topology.finish(start)
+        self.announce()
+
+    def leave_name(self) -> None:
+        # Check the trainer too. Session.leave_name() clears has_name and then closes the trainer, so a Ctrl-C in
+        # between leaves the job registered with has_name=False.
+        is_registered = self._session.has_name or self._session.trainer is not None
+        if is_registered and self._session.is_open:
+            self._session.keep_run_open()
+            self.undo.finish()
+            self._session.leave_name()
+            with contextlib.suppress(Error):
+                names.await_leaving(self._session.client, self._session.name, self._session.topology.rank)
+
+    def named(self, waits: bool) -> contextlib.AbstractContextManager[bool]:
+        def join() -> None:
+            state = self._pending.script.state
+            # While the name was released, another job may have replaced the run. So a state that was read from the
+            # daemon earlier can no longer be assumed to belong to the current run.
+            self._pending.script.state = state and replace(state, is_own=False)
+            self.actions.is_created = False
+            # Set has_name before registering. Otherwise, a Ctrl-C just after registering would leave it False, and
+            # the next attempt would mistake this job's registration for another job's.
+            self._session.has_name = True
+            try:
+                self.actions.join("adapt" if self._session.options.resume == "adapt" else "auto")
+            except Exception:
+                self._session.has_name = False
+                raise
+
+        return names.taking_again(self._session, waits, self.leave_name, join)
+
+    def take_name_again(self) -> None:
+        """Registers under the run's name again if give_back() released it when the script read a stored version."""
+        if self._pending.peeked is not None and self._pending.peeked.version is not None:
+            with contextlib.suppress(Error), self.named(waits=False):
+                self._pending.forget_read()
+
+    def warn_lacking(self, facts: Facts, decision: Decision, profiles: list[str]) -> None:
+        if self._session.topology.is_first:
+            warn(f"'{self._session.name}': {messages.of_lacking(facts, decision, profiles)}", ResumeWarning)
+
+    def _conclude(self, facts: Facts, decision: Decision, state: Incoming | None, weights: Tensors) -> list[str]:
+        """Applies the final decision, which opens the run, and then corrects the update count.
+
+        The count is set to the value that the script has assigned, if any. It is then increased by the number of
+        updates that were skipped because earlier attempts to open the run failed.
+        """
+        session, script, generation = self._session, self._pending.script, self._session.record.generation
+        assigned = script.assigned if state is None and script.assigned != decision.updates else None
+
+        def catch_up() -> None:
+            if self._session.record.generation != generation:
+                self._pending.forget()
+                if assigned not in (None, self._session.record.count.updates):
+                    self.resolve_with(Incoming(self._reader.incoming().profiles, assigned, is_own=True))
+                if script.missed:
+                    updates = (assigned or decision.updates) + script.missed
+                    session.commit(count=self._session.record.count._replace(updates=updates))
+
+        try:
+            start = weights if facts.is_loaded_late else script.start or weights
+            inexact = self.actions.conclude(facts, decision, state, start)
+            catch_up()
+        except (KeyboardInterrupt, SystemExit):
+            if session.topology.is_alone:
+                catch_up()
+            raise
+        self._pusher.prepare()
+        return inexact
+
+    def _report(self, facts: Facts, decision: Decision, state: Incoming | None, cause: str) -> None:
+        topology, stored_step = self._session.topology, self.inquiry.opening.current.step
+        is_reported = (state is None or not state.is_own or cause) and (topology.plan is None or topology.is_first)
+        if is_reported:
+            has_warned = messages.report(
+                self._session.name, facts, decision, cause, lambda: self.actions.archived_run(facts)
+            )
+            was_right = decision.reason is Reason.NEWEST_WEIGHTS and decision.updates == stored_step
+            # `read_warning` may say that a read returned the model's weights instead of the stored EMA. If the job
+            # has gone on to train a new EMA, those were the right values, and the warning is unnecessary.
+            is_new_training = decision.may_be_of_run and self._session.has_updated.is_set()
+            is_redundant = was_right or is_new_training or (has_warned and messages.of_read(facts, decision))
+            if is_redundant:
+                self._pending.read_warning.cancel()
+            if decision.action is not Action.BRING_BACK:
+                self._pending.read_warning.emit()
+
+    def _warn_if_copies_differ(self, decision: Decision, state: Incoming | None) -> None:
+        """Under DDP, warns if this node's copy of the EMA begins at another step than rank 0's."""
+        replicas = self._session.topology.replicas
+        # A loaded state, or weights that match the run, give the same EMA on every node.
+        is_exact = state is not None or decision.reason not in (Reason.ASKED, Reason.NO_RUN)
+        if replicas is None or replicas.elsewhere is None or is_exact:
+            return
+        note, writer = replicas.elsewhere
+        if note.updates not in (decision.updates, self.inquiry.first.updates):
+            warn(
+                f"'{self._session.name}': the EMA on this host begins at step {decision.updates}, and that on "
+                f"{writer.host} at step {note.updates}, so the hosts evaluate different values. {messages.EXACT}",
+                ResumeWarning,
+            )

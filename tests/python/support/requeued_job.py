@@ -20,8 +20,8 @@ from test_own_daemon import sockets_of
 class Cluster:
     """`disks` says where the nodes' state directories are.
 
-    "home": one for all nodes. "shared": one for each place in the job. "local": one for each host. "empty": a new one for
-    each node of each launch. All that still exist are in `self.state`.
+    "home": one for all nodes. "shared": one for each place in the job. "local": one for each host. "empty": a new one
+    for each node of each launch. All that still exist are in `self.state`.
     """
 
     def __init__(self, directory, disks):

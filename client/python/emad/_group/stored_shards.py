@@ -27,7 +27,7 @@ T = TypeVar("T")
 _READING = "read its shard of the EMA"
 
 Clients = Mapping[int, Client]
-"""The daemons that this rank reads, by the first rank of their node. Those in `former_urls` have the keys -1, -2, ..."""
+"""The daemons that this rank reads, by the first rank of their node. Those in `former_urls` have negative keys."""
 
 
 class StoredShards(NamedTuple):

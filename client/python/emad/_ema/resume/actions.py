@@ -34,7 +34,7 @@ class Actions:
         self.is_created = False
         """True if this job created the daemon's current run instead of finding it, and has not updated it yet."""
         self.shards: StoredShards | None = None
-        """What the nodes have stored, if that cannot be resumed as it is: it is in another layout, or at several steps."""
+        """What the nodes have stored, if that cannot be resumed as it is: it has another layout, or several steps."""
         self._forks = 0  # How often the job has gone back, or has started a new run, after its first update.
 
     @property
@@ -183,7 +183,7 @@ class Actions:
         if plan is not None:
             with stored_shards.connected(plan, session.client, list(session.options.former_urls)) as clients:
                 found = stored_shards.find(plan, clients, session.name, self.latest)
-        if found is None or found.is_in_place:
+        if found is None or (found.is_in_place and session.topology.has_other_nodes):
             session.join(resume, updates)
         elif found.has_other_tensors and session.options.resume != "adapt":
             session.commit(mismatch="tensors", refusal=ManifestError(f"'{session.name}': {OTHER_TENSORS}"))

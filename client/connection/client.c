@@ -396,33 +396,3 @@ int emad_runs_json(struct emad_client *client, const char *model, int timeout_ms
 	/* The other daemons of a list are asked for their shards of an archived run when it is read. */
 	return model_json(client_first_node(client), &request, model, timeout_ms, ret_json);
 }
-
-static int client_remove(struct emad_client *client, const char *model, int timeout_ms, uint64_t *ret_freed_bytes,
-                         struct reason *reason)
-{
-	struct request request = {.operation = OP_REMOVE};
-	struct client_answer answer;
-	int code = client_model_check(model, reason);
-
-	if (code)
-		return code;
-	request_set(&request, model, text_of(model));
-	request_set(&request, client, client->id);
-	code = client_ask(client, &request, client_deadline(client_timeout(client, timeout_ms)), &answer, reason);
-	if (code)
-		return code;
-	if (ret_freed_bytes)
-		*ret_freed_bytes = answer.reply.freed_bytes;
-	client_answer_finish(&answer);
-	return 0;
-}
-
-int emad_remove(struct emad_client *client, const char *model, int timeout_ms, uint64_t *ret_freed_bytes)
-{
-	struct reason reason = {.text = ""};
-	int code = client_check(client, &reason);
-
-	if (code == 0)
-		code = client_remove(client, model, timeout_ms, ret_freed_bytes, &reason);
-	return error_report(code, &reason);
-}

@@ -67,7 +67,8 @@ static int directories_make(char **ret_state_dir, char **ret_runtime_dir, struct
 	struct own_daemon own;
 	int fd = -1, code = own_daemon_find(&own, reason);
 
-	/* mkdir(2) also ends an NFS client's cached belief that a directory, which another node has made, is missing. */
+	/* mkdir(2) also ends an NFS client's cached belief that a directory, which another node has made, is missing.
+	 */
 	if (code == 0)
 		code = state_directory_make(&own, reason);
 	if (code == 0)

@@ -9,6 +9,7 @@
 
 #include "client/daemon_leave.h"
 #include "client/emactl/complete.h"
+#include "client/emactl/requests/whole_runs.h"
 #include "client/emactl/terminal/work_progress.h"
 #include "proto/util/nearest.h"
 
@@ -231,6 +232,8 @@ static int emactl_run(struct emactl *emactl, int argc, char **argv)
 		return unknown_command(emactl, argv[first]);
 	work_progress_begin(emactl);
 	status = command_run(emactl, argc - first, argv + first);
+	if (status == EX_NOINPUT)
+		whole_runs_note(emactl);
 	/* The command has succeeded, whatever happens to other runs. */
 	if (status == EX_OK)
 		(void)daemon_leave_names(emactl->timeout_ms);

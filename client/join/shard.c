@@ -74,7 +74,12 @@ int shard_init(struct shard *shard, const char *name, const struct safetensors *
 
 bool shard_lineage(const struct safetensors *contents, struct lineage *ret_lineage)
 {
-	const struct json_slice mark = json_slice_member(metadata_of(contents, "emad.attributes"), "emad.nodes");
+	return shard_lineage_parse(metadata_of(contents, "emad.attributes"), ret_lineage);
+}
+
+bool shard_lineage_parse(struct json_slice attributes, struct lineage *ret_lineage)
+{
+	const struct json_slice mark = json_slice_member(attributes, "emad.nodes");
 	char text[LINEAGE_TEXT_BYTES];
 
 	return json_slice_string(json_slice_member(mark, "lineage"), text, sizeof(text)) && text[0] &&

@@ -6,6 +6,7 @@
  */
 #pragma once
 
+#include "client/files/json_slice.h"
 #include "client/files/warnings.h"
 #include "proto/format/safetensors.h"
 #include "proto/util/lineage.h"
@@ -40,6 +41,7 @@ int shard_init(struct shard *shard, const char *name, const struct safetensors *
 
 /* Reads the lineage that a job on several nodes has given to a version. Returns false if the version has none. */
 bool shard_lineage(const struct safetensors *contents, struct lineage *ret_lineage);
+bool shard_lineage_parse(struct json_slice attributes, struct lineage *ret_lineage);
 
 /* Whether two shards of one step are parts of one version. */
 bool shard_marks_match(const struct shard_mark *one, const struct shard_mark *other);

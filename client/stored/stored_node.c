@@ -8,6 +8,7 @@
 
 #include <dirent.h>
 #include <errno.h>
+#include <fcntl.h>
 #include <limits.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -205,11 +206,18 @@ int stored_checkpoint_load(struct stored_checkpoint *checkpoint, struct reason *
 
 /* ---- nodes ------------------------------------------------------------------------------------------------------- */
 
-static bool is_directory(const char *path, const char *kind, const char *name)
+bool stored_directory_exists(const char *path, const char *kind, const char *name)
 {
+	/* An NFS client remembers for up to a minute that a name is missing, unless the name's parent is opened. */
+	const int outer = open(path, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
+	const int parent = outer < 0 ? -1 : openat(outer, kind, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
 	char inner[PATH_MAX];
 	struct stat status;
 
+	if (parent >= 0)
+		close(parent);
+	if (outer >= 0)
+		close(outer);
 	if (snprintf(inner, sizeof(inner), "%s/%s/%s", path, kind, name) >= (int)sizeof(inner))
 		return false;
 	return stat(inner, &status) == 0 && S_ISDIR(status.st_mode);
@@ -220,7 +228,7 @@ bool stored_node_exists(const char *path, const char *model)
 	char name[GENERATION_DIRECTORY_BYTES];
 
 	generation_directory_write(model, name);
-	return is_directory(path, "checkpoints", name) || is_directory(path, "snapshots", model);
+	return stored_directory_exists(path, "checkpoints", name) || stored_directory_exists(path, "snapshots", model);
 }
 
 int stored_node_init(struct stored_node *node, const char *path, const char *model)

@@ -57,6 +57,9 @@ struct stored_node {
 	enum stored_role role; /* set by stored_run_open */
 };
 
+/* Whether PATH/KIND/NAME is a directory. */
+bool stored_directory_exists(const char *path, const char *kind, const char *name);
+
 /* Whether a directory is a state directory with something of the model in it. */
 bool stored_node_exists(const char *path, const char *model);
 

@@ -12,6 +12,7 @@
 #include "client/emactl/requests/archived.h"
 #include "client/emactl/requests/ask.h"
 #include "client/emactl/requests/best.h"
+#include "client/emactl/requests/whole_runs.h"
 #include "client/emactl/tensors/model_or_file.h"
 #include "client/emactl/terminal/file_progress.h"
 #include "client/emactl/terminal/format_number.h"
@@ -348,6 +349,8 @@ static int export_run(struct emactl *emactl)
 		status = stored_choose(emactl, client, &wanted, &best);
 	if (!status && emactl->values[EXPORT_STEP])
 		status = step_choose(emactl, &wanted, step);
+	if (!status && !emactl->values[EXPORT_PART] && !emactl->values[EXPORT_RUN])
+		status = whole_runs_reopen(emactl, wanted.model, &client);
 	if (!status)
 		status = whole_check(emactl, client, &wanted);
 	if (!status && !emactl->values[EXPORT_BEST] && !emactl->values[EXPORT_STEP])

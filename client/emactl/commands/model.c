@@ -6,6 +6,7 @@
 #include "client/emactl/commands/list_terminal.h"
 #include "client/emactl/requests/ask.h"
 #include "client/emactl/requests/user_daemons.h"
+#include "client/emactl/requests/whole_runs.h"
 
 #include <stdio.h>
 #include <string.h>
@@ -109,6 +110,11 @@ static int list_print(const struct emactl *emactl, const json_t *answer)
 	                                              stdout));
 }
 
+static int list_ask(struct emad_client *client, int timeout_ms, char **ret_json)
+{
+	return whole_runs_list(client, NULL, timeout_ms, ret_json);
+}
+
 static int list_run(struct emactl *emactl)
 {
 	json_t *answer;
@@ -118,7 +124,7 @@ static int list_run(struct emactl *emactl)
 	if (user_daemons_never_ran(emactl))
 		return output_error(emactl, EMAD_EAWAY, "no runs yet: your training script starts a daemon when it creates an EMA. "
 		                    "For runs that are kept elsewhere, set EMAD_STATE_DIR or EMAD_SOCKET");
-	status = ask_json(emactl, emad_list_json, &answer);
+	status = ask_json(emactl, list_ask, &answer);
 	if (status)
 		return status;
 	status = list_print(emactl, answer);
@@ -134,7 +140,7 @@ const struct command COMMAND_LIST = {
 		"demand:\n"
 		"  PROFILES   its EMAs, by name; one that was added begins with the next push\n"
 		"  MEMORY     what the daemon has allocated for it; 0 B: it is only on disk\n"
-		"  DISK       its size on disk, including the best versions\n"
+		"  DISK       its size on disk, including the best versions, and all nodes' files in a shared state directory\n"
 		"  ARCHIVED   how much of that belongs to archived runs\n"
 		"  RANKS      trainer processes that are connected, out of those that hold shards of the model\n"
 		"  STEP       the trainer's step in the newest version; UPDATES and VERSION are the version's own counts\n"

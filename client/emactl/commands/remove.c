@@ -5,6 +5,7 @@
 
 #include "client/emactl/requests/archived.h"
 #include "client/emactl/requests/ask.h"
+#include "client/emactl/requests/whole_runs.h"
 #include "client/emactl/terminal/format_number.h"
 
 #include <inttypes.h>
@@ -44,7 +45,7 @@ static struct usage usage_ask(const struct emactl *emactl, struct emad_client *c
 	char *text;
 	size_t i;
 
-	if (emad_list_json(client, emactl->timeout_ms, &text) == 0) {
+	if (whole_runs_list(client, name, emactl->timeout_ms, &text) == 0) {
 		answer = json_loads(text, 0, NULL);
 		emad_free(text);
 	}
@@ -158,6 +159,8 @@ const struct command COMMAND_REMOVE = {
 		"snapshot= kept, its best versions, and all its archived runs. You cannot undo this: run 'emactl export'\n"
 		"first to keep an EMA. Checkpoints that are marked as kept stay on disk, archived. Readers that have the\n"
 		"model open keep what they see. If a trainer still pushes to the model, the push fails.\n"
+		"\nIf the nodes of a job have shared the state directory, it also deletes their shards and their copies\n"
+		"MODEL+rankN. It then refuses while any node trains the model.\n"
 		"\nIf one of several models cannot be removed, the others still are, and the exit status is the first error's.\n"
 		"\n--run deletes one archived run, except for its marked checkpoints and the best versions that another run has\n"
 		"too. 'emactl history' lists the ids.\n"

@@ -378,6 +378,9 @@ static int rollback_ask(const struct emactl *emactl, struct emad_client *client,
 
 	if (status)
 		return status;
+	code = emad_rollback_check(client, model, typed ? run.id : emactl->values[ROLLBACK_ASIDE], emactl->timeout_ms);
+	if (code)
+		return output_library_error(emactl, code);
 	code = typed ? emad_rollback_run(client, model, run.id, emactl->timeout_ms, ret_back)
 	             : emad_rollback(client, model, step, flags, emactl->timeout_ms, ret_back);
 	return code ? output_library_error(emactl, code) : 0;

@@ -82,6 +82,20 @@ static void stored_ask(struct emactl *emactl, struct snapshots *snapshots)
 	free(json);
 }
 
+/* Takes the state directory if the nodes of a sharded job have shared it. Otherwise asks the daemon about the model. */
+static int run_locate(const struct emactl *emactl, struct snapshots *snapshots)
+{
+	struct emad_client *client;
+	int code, status = ask_connect(emactl, &client);
+
+	if (status)
+		return status;
+	code = emad_run_directory(client, snapshots->model, emactl->timeout_ms, &snapshots->directories[0]);
+	status = code ? output_library_error(emactl, code) : 0;
+	emad_client_close(client);
+	return status || snapshots->directories[0] ? status : show_ask(emactl, snapshots);
+}
+
 int snapshots_find(struct emactl *emactl, const char *from, bool are_files, struct snapshots *snapshots)
 {
 	if (are_files && from)
@@ -97,10 +111,12 @@ int snapshots_find(struct emactl *emactl, const char *from, bool are_files, stru
 		                    emactl->command->name, emactl->arguments[1]);
 	snapshots->model = emactl->arguments[0];
 	if (!from) {
-		const int status = show_ask(emactl, snapshots);
+		const int status = run_locate(emactl, snapshots);
 
 		if (status)
 			return status;
+	}
+	if (snapshots->show) {
 		from = json_string_value(json_object_get(snapshots->show, "snapshot_dir"));
 		if (!from || !*from)
 			return output_error(emactl, EMAD_ENOVERSION,
@@ -110,7 +126,8 @@ int snapshots_find(struct emactl *emactl, const char *from, bool are_files, stru
 	snapshots->paths = (const char *const *)snapshots->directories;
 	if (json_object_get(snapshots->show, "posthoc_dirs"))
 		return directories_take(emactl, json_object_get(snapshots->show, "posthoc_dirs"), snapshots);
-	snapshots->directories[0] = directory_choose(from, snapshots->model);
+	if (from)
+		snapshots->directories[0] = directory_choose(from, snapshots->model);
 	snapshots->path_count = 1;
 	if (!snapshots->directories[0])
 		return output_error(emactl, EMAD_EMEMORY, "not enough memory for a path");

@@ -164,7 +164,8 @@ int model_or_file_check_whole(const struct emactl *emactl, struct emad_view *vie
 		return 0;
 	return output_error(emactl, EMAD_EMANIFEST,
 	                    "this daemon has only a shard of '%s' (node %d of %d): to read the whole model, list all "
-	                    "nodes' daemons with --socket URL,URL%s",
+	                    "nodes' daemons with --socket URL,URL, or export it with --from and the parent of their state "
+	                    "directories%s",
 	                    model, node, count,
 	                    strcmp(emactl->command->name, "publish") == 0 ? ""
 	                                                                  : "; to read only this shard, pass --part");

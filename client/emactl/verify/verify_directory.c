@@ -11,6 +11,7 @@
 #include "client/emactl/terminal/table.h"
 #include "client/emactl/verify/verify_file.h"
 #include "proto/format/generation.h"
+#include "proto/system/user_settings.h"
 #include "proto/util/name.h"
 
 #include <dirent.h>
@@ -351,6 +352,23 @@ static void average_walk(struct walk *walk, const char *path, const char *name, 
 		finding_take(walk, &at);
 }
 
+static void state_walk(struct walk *walk, const char *path)
+{
+	char part[PATH_BYTES_MAX];
+
+	if (path_join(part, path, "checkpoints"))
+		names_walk(walk, part, 0, model_walk);
+	if (path_join(part, path, "snapshots"))
+		names_walk(walk, part, 0, average_walk);
+}
+
+static void node_walk(struct walk *walk, const char *path, const char *name, int depth)
+{
+	(void)depth;
+	if (strncmp(name, USER_NODE_DIRECTORY, strlen(USER_NODE_DIRECTORY)) == 0 && verify_is_directory(path))
+		state_walk(walk, path);
+}
+
 static void directory_walk(struct walk *walk, const char *path)
 {
 	char part[PATH_BYTES_MAX];
@@ -369,10 +387,8 @@ static void directory_walk(struct walk *walk, const char *path)
 		names_walk(walk, path, 0, model_walk);
 	if (strcmp(last, "snapshots") == 0)
 		names_walk(walk, path, 0, average_walk);
-	if (path_join(part, path, "checkpoints"))
-		names_walk(walk, part, 0, model_walk);
-	if (path_join(part, path, "snapshots"))
-		names_walk(walk, part, 0, average_walk);
+	state_walk(walk, path);
+	names_walk(walk, path, 0, node_walk);
 }
 
 /* Tells programs that nothing could be verified at a path. */

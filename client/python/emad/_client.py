@@ -8,7 +8,7 @@ from ctypes import byref, c_char_p, c_uint64, c_void_p
 from typing import Any, Callable, Dict, Iterable, Iterator, List, Mapping, NamedTuple, Optional, Sequence, Tuple, Union
 
 from . import _library, _scores, _tune, _watch
-from ._calls import older_daemons as _older_daemons, runs as _runs
+from ._calls import older_daemons as _older_daemons, runs as _runs, shared_home as _shared_home
 from ._base.abi import (
     EMAD_ROLLBACK_ASIDE,
     EMAD_ROLLBACK_BEFORE_CHANGE,
@@ -20,7 +20,7 @@ from ._base.abi import (
 )
 from ._push.arguments import Guards, Profiles, count_number, specifications_of, step_number
 from ._connection import DIRECTORY_SCHEME, Connection, link_of
-from ._errors import ArgumentError, ClosedError, NoVersionError
+from ._errors import ArgumentError, ClosedError, ManifestError, NoModelError, NoVersionError, SystemCallError
 from ._files.torch_files import written_as_called
 from ._lacks import lacks_of, warn_lacking
 from ._library import milliseconds
@@ -28,9 +28,12 @@ from ._push.missed import warn_missed
 from ._push.pieces import Pieces
 from ._tensors import served_name, served_number
 from ._trainer import Trainer
-from ._view import View, open_view
+from ._view import View, is_shard, open_view
 from ._base.waiting import reported
 from ._warn import warn
+
+# What a daemon may answer if other nodes' directories have the tensors or the version that was requested.
+_SHARD_ERRORS = (ManifestError, NoModelError, NoVersionError, SystemCallError)
 
 
 class Exported(NamedTuple):
@@ -131,6 +134,15 @@ class Client(Connection):
         names = ("token_file", "tls_ca", "tls_certificate", "tls_key", "tls_name")
         options: Dict[str, Any] = dict(zip(names, self._files))
         return Client(",".join(urls), self._link.timeout, **options)
+
+    def _stored(self, model: str, timeout: Optional[float]) -> Optional["Client"]:
+        """Returns a client of all nodes' state directories if a job has spread the run over them, or else None."""
+        url = _shared_home.stored_url(self, model, timeout)
+        if url is None:
+            return None
+        stored = Client(url, self._link.timeout)
+        self._link.remember(stored)
+        return stored
 
     def trainer(
         self,
@@ -260,6 +272,7 @@ class Client(Connection):
         """Opens the newest version of a profile for reading in place. Over tcp it is copied.
 
         A client of several daemons opens the newest step that all of them have, and waits for one at most for the timeout.
+        If the nodes of a sharded job have shared the state directory, a client without a url joins their checkpoints.
 
         Args:
             model: The model's name.
@@ -292,7 +305,38 @@ class Client(Connection):
             ManifestError: One of several daemons has lost its shard, or has started a new run without the others.
             AwayError, TimeoutError: A daemon is unreachable, or the time has passed.
         """
+        tensors = tensors if tensors is None or isinstance(tensors, str) else list(tensors)
+        arguments = model, profile, min_step, timeout, dtype, tensors, step, module, group, part, best, run
+        is_by_name = not (self.url or part) and run is None
+        if not is_by_name or group is not None:  # The ranks of a group each call view() again.
+            return self._daemon_view(*arguments)
+        # The daemon is asked first, so that reading any other run never touches the state directory.
+        try:
+            view = self._daemon_view(*arguments)
+        except _SHARD_ERRORS:
+            if (stored := self._stored(model, timeout)) is None:
+                raise
+        else:
+            if not is_shard(view) or (stored := self._stored(model, timeout)) is None:
+                return view
+            view.close()
+        return stored.view(*arguments)
 
+    def _daemon_view(
+        self,
+        model: str,
+        profile: Optional[str] = None,
+        min_step: Optional[int] = None,
+        timeout: Optional[float] = None,
+        dtype: Any = None,
+        tensors: Union[str, Iterable[str], None] = None,
+        step: Optional[int] = None,
+        module: Any = None,
+        group: Any = None,
+        part: bool = False,
+        best: Optional[str] = None,
+        run: Optional[str] = None,
+    ) -> View:
         def kept(name: str, profile: Optional[str]) -> View:
             """A version that is on disk for its score, or in an archived run."""
             opened = self._view(name, profile, None, timeout, dtype, tensors, None, module, group, part)
@@ -425,7 +469,7 @@ class Client(Connection):
         options = {"dtype": dtype, "tensors": texts, "part": part}
         since_us = _watch.now_us() if only_new else 0
         return _watch.follow(
-            self.view, daemons, model, profile, every, until, timeout, options, score, until_end, since_us
+            self._daemon_view, daemons, model, profile, every, until, timeout, options, score, until_end, since_us
         )
 
     def export(
@@ -473,9 +517,14 @@ class Client(Connection):
             model = _runs.find_version(self._runs_of(model, timeout), run, None).model
         lacks: List[Any] = []
         if not part:
-            with self.view(model, profile, min_step, timeout, tensors=[]) as view:
-                iter(view)  # ManifestError: this daemon has only a shard
-                lacks = lacks_of(view.image_metadata, lambda: self.show(model, timeout))
+            try:
+                with self._daemon_view(model, profile, min_step, timeout, tensors=[]) as view:
+                    iter(view)  # ManifestError: this daemon has only a shard
+                    lacks = lacks_of(view.image_metadata, lambda: self.show(model, timeout))
+            except _SHARD_ERRORS:
+                if run is not None or (stored := self._stored(model, timeout)) is None:
+                    raise
+                return stored.export(model, profile, path, min_step, timeout, progress, dtype, tied_once=tied_once)
         raised: List[BaseException] = []
         served = served_number(dtype)
         callback = _library.progress_callback(progress, raised)
@@ -521,6 +570,7 @@ class Client(Connection):
 
         Raises:
             NoModelError: There is no such model.
+            BusyError: A node that shares the state directory trains it. Otherwise all nodes' files are deleted.
             NoVersionError: It has no such archived run.
             VersionError: The daemon is too old to choose a run. Nothing was deleted.
             ArgumentError: run is not a whole id, or is the current run.
@@ -656,8 +706,8 @@ class Client(Connection):
             step: The step of a snapshot; None: the newest.
             dtype: Of the floating-point tensors, such as torch.bfloat16; None: as in the snapshots.
             files: Pass evaluate the Path of a safetensors file instead of a state_dict. This needs no PyTorch.
-            snapshots: Their directory, a state directory, or the parent of those of all nodes, which a sharded model
-                needs. None: ask the daemon, whose disk this process must be able to read.
+            snapshots: Their directory, a state directory, or the parent of those of all nodes, if you have named one for
+                each. None: ask the daemon, whose disk this process must be able to read.
             directory: Where one candidate at a time and the results so far are kept.
             restart: Ignore the results of an interrupted search.
 
@@ -681,7 +731,8 @@ class Client(Connection):
                     model, evaluate, score=score, lower=lower, output=output, trials=trials, std_range=std_range,
                     step=step, dtype=dtype, files=files, directory=directory, restart=restart,
                 )  # fmt: skip
-        run = _tune.find_run(self.nodes[0] if self.nodes else self, self.export, model)
+        source = self._stored(model, None) or self
+        run = _tune.find_run(self.nodes[0] if self.nodes else source, source.export, model)
         objective = _tune.Objective(evaluate, score, files)
         served = served_name(served_number(dtype))
         options = CTuneOptions(
@@ -729,7 +780,7 @@ class Client(Connection):
 
         Raises:
             NoModelError, NoVersionError: There is no such model or version. The message says which versions there are.
-            ManifestError: The checkpoint has other tensors.
+            ManifestError: The checkpoint has other tensors, or the run is sharded over nodes that share the directory.
             VersionError: The daemon is too old to choose a run.
             BusyError: With aside or run, the model has a trainer.
             SystemCallError: With errno EACCES, the client has neither the admin permission, nor the push permission and the model's
@@ -738,23 +789,11 @@ class Client(Connection):
         """
         if (step is None) != (aside or run is not None):
             raise TypeError("rollback() takes a step, or aside=True, or a run")
-        name, found = _library.text(model, "model"), CRolledBack()
-        if run is None:
-            choices = {EMAD_ROLLBACK_DRY_RUN: dry_run, EMAD_ROLLBACK_BEFORE_CHANGE: before_change, EMAD_ROLLBACK_ASIDE: aside}
-            flags = sum(flag for flag, is_chosen in choices.items() if is_chosen)
-            self._call(self._library.emad_rollback, name, step_number(step or 0), flags, milliseconds(timeout), byref(found))
-        elif dry_run or before_change:
+        if run is not None and (dry_run or before_change):
             raise ArgumentError("dry_run and before_change can be used only with step=, not with an archived run")
-        else:
-            self._call(self._library.emad_rollback_run, name, _library.text(run, "run"), milliseconds(timeout), byref(found))
-        return RolledBack(
-            found.version,
-            found.step,
-            found.updates,
-            found.step_before,
-            found.taken,
-            "disk" if found.from_disk else "memory",
-        )
+        archived = None if step is not None else _library.text(run or "", "run")
+        self._call(self._library.emad_rollback_check, _library.text(model, "model"), archived, milliseconds(timeout))
+        return roll_back(self, model, step, before_change=before_change, dry_run=dry_run, run=run, timeout=timeout)
 
     def set_profiles(self, model: str, profiles: Profiles, timeout: Optional[float] = None) -> str:
         """Adds profiles to a model, or changes those of the same names, from its next update on.
@@ -831,6 +870,30 @@ class Client(Connection):
 
     def __repr__(self) -> str:
         return f"<emad.Client {self.url or 'default'}{': closed' if self._link.is_closed else ''}>"
+
+
+def roll_back(
+    client: Client,
+    model: str,
+    step: Optional[int],
+    *,
+    before_change: bool = False,
+    dry_run: bool = False,
+    run: Optional[str] = None,
+    timeout: Optional[float] = None,
+) -> RolledBack:
+    """Like Client.rollback(), but also for one node's shard. With step=None it restores an archived run."""
+    library, found = _library.load(), CRolledBack()
+    target, rest = (link_of(client).pointer(), _library.text(model, "model")), (milliseconds(timeout), byref(found))
+    flags = EMAD_ROLLBACK_ASIDE if step is None else 0
+    flags |= (EMAD_ROLLBACK_DRY_RUN if dry_run else 0) | (EMAD_ROLLBACK_BEFORE_CHANGE if before_change else 0)
+    with reported(library):
+        if run is None:
+            _library.check(library.emad_rollback(*target, step_number(step or 0), flags, *rest))
+        else:
+            _library.check(library.emad_rollback_run(*target, _library.text(run, "run"), *rest))
+    source = "disk" if found.from_disk else "memory"
+    return RolledBack(found.version, found.step, found.updates, found.step_before, found.taken, source)
 
 
 def announce_waiting(client: Client, model: str, rank: int, patience: float) -> None:

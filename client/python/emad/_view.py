@@ -397,7 +397,8 @@ class View(Mapping):
         if mark.get("nodes", 1) > 1:
             raise ManifestError(
                 f"this is one shard of the EMA '{self.model}' (node {mark['node']} of {mark['nodes']}): to read the "
-                "whole model, pass all nodes' daemons to emad.Client([...]); to read only this shard, pass part=True"
+                "whole model, pass all nodes' daemons to emad.Client([...]), or the parent of their state directories "
+                "as 'dir://PATH' (--from in emactl); to read only this shard, pass part=True"
             )
         self._may_be_part = True
 
@@ -495,6 +496,11 @@ def open_view(
     for text in warnings:
         warn(f"'{model}': {text}")
     return view
+
+
+def is_shard(view: View) -> bool:
+    """Whether a view has only one node's shard of the model."""
+    return bool(view._json("emad.attributes", {}).get(MARK, {}).get("nodes", 1) > 1)  # noqa: SLF001
 
 
 def open_to_keep(client: Connection, model: str, profile: Optional[str], min_step: int, timeout: float) -> View:

@@ -3,12 +3,12 @@
 EMAD_TEST_LIVES=FIRST:END plays the random lives with these seeds.
 """
 
+import json
 import os
 import random
 import shutil
 from dataclasses import replace
 
-import emad
 import numpy as np
 import pytest
 import requeued_rank
@@ -83,8 +83,10 @@ def assert_same(cluster, reference, *command):
 
 
 def scores_of(cluster):
-    with emad.Client(f"dir://{cluster.state}") as client:
-        return {row["step"]: row["value"] for row in client.scores(NAME).get("loss", {}).get("scores", ())}
+    done = cluster.emactl("scores", NAME, "--json", *([] if cluster.disks == "home" else ["--from", cluster.state]))
+    cluster.log_out()
+    assert done.returncode == 0, done.stderr
+    return {row["step"]: row["value"] for line in done.stdout.splitlines() for row in json.loads(line)["scores"]}
 
 
 def play(directory, disks, launches):

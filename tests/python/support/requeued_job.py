@@ -91,10 +91,23 @@ class Cluster:
         for claim in list(self.state.glob("**/claims/*/*")):  # The next launch would wait for these to expire.
             claim.unlink()
 
+    def emactl(self, *arguments):
+        """Runs a command on the login node."""
+        words, environment = [BUILD / "emactl", *arguments], self.environment | {"EMAD_STATE_DIR": str(self.state)}
+        return subprocess.run(words, env=environment, capture_output=True, text=True, check=False)
+
+    def log_out(self, state=None):
+        """Stops the daemons of the login node, or of the host whose path to the disks is `state`."""
+        for one in map(str, [state or self.state, *(state or self.state).glob("node-*")]):
+            subprocess.run([BUILD / "emactl", "-q", "stop"], env=self.environment | {"EMAD_STATE_DIR": one}, check=True)
+            shutil.rmtree(sockets_of(one), ignore_errors=True)
+
     def read(self, command, *arguments):
-        """Returns the JSON and the warnings of `emactl COMMAND NAME --from`."""
-        words = [BUILD / "emactl", command, NAME, "--from", self.state, "--json", *arguments]
-        done = subprocess.run(words, env=self.environment, capture_output=True, text=True, check=False)
+        """Returns the JSON and the warnings of `emactl COMMAND NAME`, which needs --from unless the home is shared."""
+        done = self.emactl(
+            command, NAME, *([] if self.disks == "home" else ["--from", self.state]), "--json", *arguments
+        )
+        self.log_out()
         assert done.returncode == 0, done.stderr
         return json.loads(done.stdout), done.stderr
 

@@ -9,6 +9,7 @@ import traceback
 import warnings
 import zlib
 from dataclasses import dataclass, field
+from pathlib import Path
 
 import emad.torch
 import torch
@@ -42,6 +43,7 @@ class Launch:
     has_optimizer: bool = True
     before_close: object = None  # a function of the EMA and a client, whose result is reported
     options: dict = field(default_factory=dict)
+    script: object = None  # a function to run instead of train()
 
 
 class Net(nn.Module):
@@ -123,6 +125,38 @@ def train(launch, node, report):
     return ema
 
 
+def daemons_of_this_host():
+    wanted, found = f"--state-dir\0{os.environ['EMAD_STATE_DIR']}".encode(), []
+    for process in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):
+            found += [int(process.name)] * (wanted in (process / "cmdline").read_bytes())
+    return found
+
+
+def train_several(launch, node, report):
+    """Trains two sharded EMAs, whose daemons are killed halfway, and an EMA of this node alone."""
+    model, own, environment = parallel(Net(), launch), nn.Linear(2, 2), dict(os.environ)
+    emas = [emad.torch.ModelEMA(model, name="sharded-0", timeout=240)]
+    daemons = daemons_of_this_host()
+    client = emad.Client(timeout=240)
+    emas.append(emad.torch.ModelEMA(model, name="sharded-1", client=client))
+    for step in range(1, launch.last + 1):
+        set_weights(model, launch, step)
+        for ema in emas:
+            ema.update(model)
+            ema.flush()
+        if step == launch.last // 2:
+            client.checkpoint()
+            os.kill(daemons[0], signal.SIGKILL)
+    for ema in emas:
+        ema.close()
+    with client.trainer(f"own-{node}", own.state_dict()) as trainer:
+        trainer.push(1, own.state_dict())
+    client.checkpoint()
+    assert os.environ == environment
+    report.update(daemons=len(daemons), closed=local(emas[0].state_dict()["ema"]["up.weight"]).numpy())
+
+
 def run(pipe, launch, rank, environment, directory):
     """Sends what the rank has seen, and then waits to be killed."""
     os.environ.clear()
@@ -140,7 +174,7 @@ def run(pipe, launch, rank, environment, directory):
     try:
         store = f"file://{directory}/store-{environment['SLURM_JOB_ID']}"
         dist.init_process_group("gloo", store, rank=rank, world_size=int(environment["WORLD_SIZE"]))
-        _ema = train(launch, rank // launch.ranks_per_node, report)
+        _ema = (launch.script or train)(launch, rank // launch.ranks_per_node, report)
     except Exception:  # noqa: BLE001  # the test is to see it
         report["error"] = traceback.format_exc()
     pipe.send(report)

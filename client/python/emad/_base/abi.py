@@ -527,6 +527,8 @@ PROTOTYPES = {
     "emad_list_json": (c_int, [c_void_p, c_int, POINTER(c_void_p)]),
     "emad_show_json": (c_int, [c_void_p, c_char_p, c_int, POINTER(c_void_p)]),
     "emad_remove": (c_int, [c_void_p, c_char_p, c_int, POINTER(c_uint64)]),
+    "emad_run_directory": (c_int, [c_void_p, c_char_p, c_int, POINTER(c_void_p)]),
+    "emad_rollback_check": (c_int, [c_void_p, c_char_p, c_char_p, c_int]),
     "emad_remove_run": (c_int, [c_void_p, c_char_p, c_char_p, c_int]),
     "emad_undo": (c_int, [c_void_p, c_char_p, c_uint, c_uint64, c_int, POINTER(c_uint64), POINTER(c_uint64)]),
     "emad_checkpoint": (c_int, [c_void_p, c_char_p, c_int, POINTER(c_uint64)]),

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 
 from .. import _library
 from .._base.waiting import reported
+from .._connection import DIRECTORY_SCHEME, Connection, link_of
 from .._errors import Error
 
 
@@ -54,6 +55,18 @@ def node_url(rank: int, is_default: bool, gather: Callable[[Any], list[Any]]) ->
     sharing = [node for node in nodes if is_visible[daemons.index(node)]]
     is_shared = len(sharing) > 1 and daemons[rank] in sharing
     return f"node://{sharing.index(daemons[rank])}" if is_shared else None
+
+
+def stored_url(client: Connection, model: str, timeout: float | None) -> str | None:
+    """Returns the URL that reads all nodes' directories if the run has shards in them, and otherwise None."""
+    if client.url:
+        return None
+    library, pointer = _library.load(), ctypes.c_void_p()
+    arguments = _library.text(model, "model"), _library.milliseconds(timeout), ctypes.byref(pointer)
+    with reported(library):
+        _library.check(library.emad_run_directory(link_of(client).pointer(), *arguments))
+    directory = _take_path(pointer)
+    return directory and DIRECTORY_SCHEME + directory
 
 
 def _place() -> _Place | None:

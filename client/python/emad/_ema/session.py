@@ -17,7 +17,7 @@ import torch
 from .. import _library
 from .._calls import name_calls
 from .._calls import posthoc as _posthoc
-from .._client import Client
+from .._client import Client, roll_back
 from .._connection import link_of
 from .._device.pieces import to_cpu
 from .._device.push import device_of
@@ -364,7 +364,7 @@ class Session:
                 due = time.monotonic() + self.client.timeout
                 while any(row["present"] for row in (self.show() or {}).get("ranks", ())) and time.monotonic() < due:
                     time.sleep(_POLL_SECONDS)  # The daemon refuses to exchange a run while a trainer is attached to it.
-                self.client.rollback(self.name, aside=True, run=run)
+                roll_back(self.client, self.name, None, run=run)
             self._former_attributes = {}
 
         self.topology.together(exchange, "restore the archived run")

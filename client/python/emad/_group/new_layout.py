@@ -23,7 +23,7 @@ import torch
 
 from .. import _library
 from .._base import abi as _abi
-from .._client import Client
+from .._client import Client, roll_back
 from .._errors import (
     Error,
     RefusedError,
@@ -59,7 +59,7 @@ def find_repaired(plan: Plan, clients: Clients, model: str, latest: int | None) 
     def undo() -> None:
         for number, client in clients.items():
             if step := resharded_step(client, model, found.nodes[number].average):
-                client.rollback(model, step, before_change=True)
+                roll_back(client, model, step, before_change=True)
 
     plan.together(undo, "undo an interrupted resharding")
     return find(plan, clients, model, latest, is_repaired=True)
@@ -70,7 +70,7 @@ def reshard(plan: Plan, clients: Clients, model: str, found: StoredShards) -> No
 
     def roll_back() -> None:
         for number in clients.keys() & found.ahead:
-            clients[number].rollback(model, found.step)
+            roll_back(clients[number], model, found.step)
 
     plan.together(roll_back, "roll its shard of the EMA back")
     if not found.is_in_place:

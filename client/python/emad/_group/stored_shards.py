@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from urllib.parse import urlsplit
 
-from .._client import Client
+from .._client import Client, roll_back
 from .._connection import link_of
 from .._errors import AwayError, NoModelError, NoProfileError, NoVersionError, error_from
 from .._ranks.node_boxes import MARK, STEPS, LostError, Shape
@@ -107,7 +107,7 @@ def find(
 def resharded_step(client: Client, model: str, average: Average | None) -> int:
     """Returns the daemon's step if it still has that step in the layout from before a resharding, and otherwise 0."""
     with contextlib.suppress(NoVersionError):
-        if average and client.rollback(model, average.step, before_change=True, dry_run=True).step == average.step:
+        if average and roll_back(client, model, average.step, before_change=True, dry_run=True).step == average.step:
             return average.step
     return 0
 

@@ -1,0 +1,163 @@
+/*
+ * Removes a name: at the client's daemon, and in a shared state directory also the other nodes' shards and copies
+ * (spread_run.h). A daemon of each node's directory deletes the files there, so claims and marked checkpoints count.
+ */
+#include "client/connection/error.h"
+#include "client/connection/own_daemon.h"
+#include "client/daemon_leave.h"
+#include "client/spread_run.h"
+#include "proto/system/user_settings.h"
+
+#include <inttypes.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+
+struct removal {
+	struct emad_client *client;
+	const char *model;
+	int timeout_ms;
+	struct shared_home home;
+	char *list;           /* owned; the daemon's models before the removal; NULL: the name has no copies */
+	bool has_removed;     /* anything */
+	uint64_t freed_bytes; /* of memory */
+	struct reason reason;
+};
+
+typedef int removal_step(struct removal *removal, struct emad_client *client, const char *name);
+
+static int name_remove(struct removal *removal, struct emad_client *client, const char *name)
+{
+	const int64_t deadline_ms = client_deadline(client_timeout(client, removal->timeout_ms));
+	struct request request = {.operation = OP_REMOVE};
+	struct client_answer answer;
+	int code;
+
+	request_set(&request, model, text_of(name));
+	request_set(&request, client, client->id);
+	code = client_ask(client, &request, deadline_ms, &answer, &removal->reason);
+	if (code)
+		return code;
+	removal->has_removed = true;
+	removal->freed_bytes += answer.reply.freed_bytes;
+	client_answer_finish(&answer);
+	return 0;
+}
+
+/* Only the whole list shows other daemons' claims. */
+static int list_ask(struct removal *removal, struct emad_client *client, char **ret_list)
+{
+	const int code = emad_list_json(client, removal->timeout_ms, ret_list);
+
+	return code ? reason_set(&removal->reason, code, "%s", emad_error()) : 0;
+}
+
+static int idle_check(struct removal *removal, struct emad_client *client, const char *name)
+{
+	const bool is_listed = client == removal->client && removal->list;
+	char *list = NULL, host[256];
+	int code = is_listed ? 0 : list_ask(removal, client, &list);
+	const struct json_slice row = spread_row_find(is_listed ? removal->list : list, name);
+	const bool is_elsewhere = json_slice_string(json_slice_member(row, "node"), host, sizeof(host));
+
+	if (is_elsewhere || json_slice_number(json_slice_member(row, "ranks_attached"), 0) > 0)
+		code = reason_set(&removal->reason, STATUS_EBUSY,
+				  "'%s' is in use on %s, so nothing was removed: wait for that job to end",
+				  removal->model, is_elsewhere ? host : "this host");
+	free(list);
+	return code;
+}
+
+static int node_visit(struct removal *removal, uint32_t node, removal_step *step)
+{
+	struct emad_client *client;
+	struct own_daemon own;
+	const bool was_running = own_daemon_find_node(node, &own, NULL) == 0 && own_daemon_pid(&own);
+	char url[32];
+	int code;
+
+	(void)snprintf(url, sizeof(url), "node://%" PRIu32, node);
+	code = emad_client_open(url, -1, &client);
+	if (code)
+		return reason_set(&removal->reason, code, "%s", emad_error());
+	code = step(removal, client, removal->model);
+	emad_client_close(client);
+	/* Otherwise a login node would end up with a daemon for each node of the job. */
+	if (!was_running)
+		(void)daemon_leave_node(node, removal->timeout_ms);
+	return code;
+}
+
+static bool has_files(const char *directory, const char *model)
+{
+	struct stored_usage usage = {.bytes = 0};
+
+	stored_usage_add(&usage, directory, model);
+	stored_usage_finish(&usage);
+	return usage.bytes > 0;
+}
+
+/* Applies a step to the name's copies, and to the name in the nodes' directories for which `is_wanted` holds. */
+static int others_visit(struct removal *removal, bool (*is_wanted)(const char *, const char *), removal_step *step)
+{
+	struct json_slice rows = json_slice_member(json_slice_of(removal->list), "models"), row;
+	char name[MODEL_NAME_BYTES_MAX + 1], original[MODEL_NAME_BYTES_MAX + 1];
+	const struct paths *nodes = &removal->home.nodes;
+	int code = 0;
+
+	while ((code == 0 || code == STATUS_ENOMODEL) && json_slice_next(&rows, &row)) {
+		const bool is_alike = json_slice_string(json_slice_member(row, "model"), name, sizeof(name)) &&
+				      strncmp(name, removal->model, strlen(removal->model)) == 0;
+
+		if (is_alike && shared_home_is_copy(&removal->home, name, original) &&
+		    strcmp(original, removal->model) == 0)
+			code = step(removal, removal->client, name);
+	}
+	for (uint64_t i = 0; i < nodes->count && (code == 0 || code == STATUS_ENOMODEL); i++)
+		if (is_wanted(nodes->items[i], removal->model))
+			code = node_visit(removal, user_state_dir_node(nodes->items[i]), step);
+	return code == STATUS_ENOMODEL ? 0 : code;
+}
+
+/* Nothing is deleted while any node trains the run, the first one included. */
+static int others_remove(struct removal *removal)
+{
+	const struct shared_home *home = &removal->home;
+	bool has_others = shared_home_may_have_copies(home, removal->model);
+	int code = has_others ? list_ask(removal, removal->client, &removal->list) : 0;
+
+	if (code)
+		return code;
+	for (uint64_t i = 0; i < home->nodes.count && !has_others; i++)
+		has_others = stored_claim_exists(home->nodes.items[i], removal->model) ||
+			     has_files(home->nodes.items[i], removal->model);
+	if (!has_others)
+		return 0;
+	code = idle_check(removal, removal->client, removal->model);
+	if (code == 0)
+		code = others_visit(removal, stored_claim_exists, idle_check);
+	return code ? code : others_visit(removal, has_files, name_remove);
+}
+
+int emad_remove(struct emad_client *client, const char *model, int timeout_ms, uint64_t *ret_freed_bytes)
+{
+	struct removal removal = {.client = client, .model = model, .timeout_ms = timeout_ms};
+	int code = client_check(client, &removal.reason);
+
+	if (code == 0)
+		code = client_model_check(model, &removal.reason);
+	if (code == 0)
+		code = spread_home_init(&removal.home, client);
+	/* The name itself goes last, so that the run is still listed if the removal is interrupted. */
+	if (code == 0 && removal.home.path)
+		code = others_remove(&removal);
+	if (code == 0)
+		code = name_remove(&removal, client, model);
+	if (code == STATUS_ENOMODEL && removal.has_removed)
+		code = 0;
+	if (code == 0 && ret_freed_bytes)
+		*ret_freed_bytes = removal.freed_bytes;
+	shared_home_finish(&removal.home);
+	free(removal.list);
+	return error_report(code, &removal.reason);
+}

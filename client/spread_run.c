@@ -1,0 +1,233 @@
+/*
+ * See spread_run.h.
+ */
+#include "client/spread_run.h"
+
+#include "client/connection/error.h"
+#include "client/connection/own_daemon.h"
+#include "client/stored/stored_run.h"
+
+#include <errno.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <strings.h>
+
+static const uint64_t ANY_STEP = NO_STEP - 1;
+
+int spread_home_init(struct shared_home *home, const struct emad_client *client)
+{
+	char connected[RUNTIME_DIR_BYTES], found[RUNTIME_DIR_BYTES];
+	struct own_daemon own;
+
+	*home = (struct shared_home){.path = NULL};
+	if (!client->is_found || !client->address->runtime_dir[0] || own_daemon_find(&own, NULL) != 0)
+		return 0;
+	/* The process may have chosen another state directory since it has opened the client. */
+	(void)user_directory_of(client->address->runtime_dir, connected);
+	(void)user_directory_of(own.runtime_dir, found);
+	return strcmp(connected, found) == 0 ? shared_home_init(home, own.state_dir) : 0;
+}
+
+struct json_slice spread_row_find(const char *list, const char *model)
+{
+	struct json_slice rows = json_slice_member(json_slice_of(list), "models"), row;
+	char name[MODEL_NAME_BYTES_MAX + 1];
+
+	while (json_slice_next(&rows, &row))
+		if (json_slice_string(json_slice_member(row, "model"), name, sizeof(name)) && strcmp(name, model) == 0)
+			return row;
+	return json_slice_of(NULL);
+}
+
+static bool is_shard(struct json_slice attributes)
+{
+	return json_slice_number(json_slice_member(json_slice_member(attributes, "emad.nodes"), "nodes"), 1) > 1;
+}
+
+static struct json_slice attributes_of(struct emad_view *view)
+{
+	return json_slice_of(emad_view_metadata(view, "emad.attributes"));
+}
+
+bool spread_view_is_shard(struct emad_view *view)
+{
+	return is_shard(attributes_of(view));
+}
+
+/* The last step that a version shares with a checkpoint. ANY_STEP: they are of one launch. NO_STEP: there is none. */
+static uint64_t shared_step(struct json_slice attributes, const struct stored_checkpoint *checkpoint)
+{
+	struct lineage lineage;
+
+	if (!checkpoint || !shard_lineage_parse(attributes, &lineage))
+		return NO_STEP;
+	return lineage_shared(&lineage, &checkpoint->job, ANY_STEP);
+}
+
+/* ---- finding the run --------------------------------------------------------------------------------------------- */
+
+/* Sets *ret_json to the result of `show` if the run is in memory. For any other run, that request would load it. */
+static int live_show(struct emad_client *client, const char *model, int timeout_ms, char **ret_json,
+		     struct reason *reason)
+{
+	struct request list = {.operation = OP_LIST}, show = {.operation = OP_SHOW};
+	char *rows = NULL;
+	int code = client_model_json(client, &list, model, timeout_ms, &rows, reason);
+
+	if (code == 0 && json_slice_is(json_slice_member(spread_row_find(rows, model), "state"), "\"memory\""))
+		code = client_model_json(client, &show, model, timeout_ms, ret_json, reason);
+	free(rows);
+	return code == STATUS_ENOMODEL ? 0 : code;
+}
+
+/* is_damaged: the nodes have no roles. Readers are then sent to the directories, so that they report the damage. */
+static struct spread spread_of(const struct stored_run *run, bool is_damaged, const char *shown)
+{
+	const struct json_slice attributes = json_slice_member(json_slice_of(shown), "attributes");
+	const struct stored_node *first = NULL;
+	struct spread spread = {.is_sharded = false};
+	bool has_others = false;
+
+	for (uint32_t i = 0; i < run->node_count; i++) {
+		const struct stored_node *node = &run->nodes[i];
+
+		if (strcmp(node->path, run->directory) == 0)
+			first = node;
+		else
+			has_others |= node->role != ROLE_UNRELATED || !node->head;
+	}
+	if (first && first->head && first->head->job.count > 0) {
+		spread.is_sharded = first->head->mark.node_count > 1;
+		spread.is_joinable = (has_others || spread.is_sharded) && (is_damaged || first->role != ROLE_UNRELATED);
+	}
+	/* A new run has the name before it has replaced the previous run's files. */
+	if (shown) {
+		spread.is_sharded = is_shard(attributes);
+		spread.is_joinable = spread.is_joinable && shared_step(attributes, first->head) != NO_STEP;
+	}
+	return spread;
+}
+
+int spread_find(struct emad_client *client, const struct shared_home *home, const char *model, int timeout_ms,
+		struct spread *ret_spread, struct reason *reason)
+{
+	char *const *nodes = home->nodes.items;
+	struct stored_run run;
+	bool has_name = false;
+	char *shown = NULL;
+	int code;
+
+	*ret_spread = (struct spread){.is_sharded = false};
+	for (uint64_t i = 0; i < home->nodes.count && !has_name; i++)
+		has_name = stored_node_exists(nodes[i], model) || stored_claim_exists(nodes[i], model);
+	if (!has_name)
+		return 0;
+	code = live_show(client, model, timeout_ms, &shown, reason);
+	if (code)
+		return code;
+	code = stored_run_open(&run, home->path, model, NULL);
+	if (code != -ENOMEM)
+		*ret_spread = spread_of(&run, code != 0, shown);
+	stored_run_close(&run);
+	free(shown);
+	return code == -ENOMEM ? code : 0;
+}
+
+/* Checks the arguments of a public call, and finds the run. The caller calls shared_home_finish in any case. */
+static int call_begin(struct emad_client *client, struct shared_home *home, const char *model, int timeout_ms,
+		      struct spread *ret_spread, struct reason *reason)
+{
+	int code = client_check(client, reason);
+
+	*home = (struct shared_home){.path = NULL};
+	if (code == 0)
+		code = client_model_check(model, reason);
+	if (code == 0)
+		code = spread_home_init(home, client);
+	return code ? code : spread_find(client, home, model, timeout_ms, ret_spread, reason);
+}
+
+int emad_run_directory(struct emad_client *client, const char *model, int timeout_ms, char **ret_directory)
+{
+	const char *at = model ? strrchr(model, '@') : NULL;
+	const bool has_step = at && at > model && !at[1 + strspn(at + 1, "0123456789")];
+	char name[MODEL_NAME_BYTES_MAX + 1];
+	struct reason reason = {""};
+	struct shared_home home;
+	struct spread spread;
+	int code;
+
+	if (!ret_directory)
+		return error_report(reason_set(&reason, STATUS_EARGUMENT, "ret_directory is NULL"), &reason);
+	code = call_begin(client, &home, model, timeout_ms, &spread, &reason);
+	if (code == 0 && !spread.is_joinable && has_step) {
+		(void)snprintf(name, sizeof(name), "%.*s", (int)(at - model), model);
+		code = spread_find(client, &home, name, timeout_ms, &spread, &reason);
+	}
+	*ret_directory = NULL;
+	if (code == 0 && spread.is_joinable) {
+		*ret_directory = home.path;
+		home.path = NULL;
+	}
+	shared_home_finish(&home);
+	return error_report(code, &reason);
+}
+
+/* ---- rollback ---------------------------------------------------------------------------------------------------- */
+
+/* Opens an archived run without its tensors. run: an id, or "" for the newest. NULL: the rollback will fail, too. */
+static struct emad_view *archived_open(struct emad_client *client, const char *model, const char *run, int timeout_ms)
+{
+	static const char *const none[1];
+	const struct emad_view_options options = {.timeout_ms = timeout_ms, .tensors = none};
+	char name[MODEL_NAME_BYTES_MAX + 1], id[32], *history = NULL;
+	struct emad_view *view = NULL;
+	struct json_slice rows, row;
+	bool is_found = false;
+
+	(void)emad_runs_json(client, model, timeout_ms, &history);
+	rows = json_slice_member(json_slice_of(history), "archived");
+	while (!is_found && json_slice_next(&rows, &row))
+		is_found = json_slice_string(json_slice_member(row, "id"), id, sizeof(id)) &&
+			   strncasecmp(id, run, strlen(run)) == 0;
+	if (is_found && json_slice_string(json_slice_member(row, "model"), name, sizeof(name)))
+		(void)emad_view_open_with(client, name, NULL, &options, &view);
+	free(history);
+	return view;
+}
+
+/* Whether an archived run is a shard whose launch is no longer current on node 1, which every sharded launch has. */
+static bool is_lone_shard(struct emad_client *client, const struct shared_home *home, const char *model,
+			  const char *run, int timeout_ms)
+{
+	struct stored_node node;
+	struct emad_view *view = NULL;
+	bool is_lone;
+
+	if (stored_node_init(&node, home->nodes.items[0], model) == 0 && node.head)
+		view = archived_open(client, model, run, timeout_ms);
+	is_lone = view && spread_view_is_shard(view) && shared_step(attributes_of(view), node.head) != ANY_STEP;
+	emad_view_close(view);
+	stored_node_finish(&node);
+	return is_lone;
+}
+
+int emad_rollback_check(struct emad_client *client, const char *model, const char *run, int timeout_ms)
+{
+	struct reason reason = {""};
+	struct shared_home home;
+	struct spread spread;
+	int code = call_begin(client, &home, model, timeout_ms, &spread, &reason);
+	const bool may_restore_shard = run && home.nodes.count > 0;
+
+	if (code == 0 &&
+	    (spread.is_sharded || (may_restore_shard && is_lone_shard(client, &home, model, run, timeout_ms))))
+		code = reason_set(
+			&reason, STATUS_EMANIFEST,
+			"this run of '%s' is sharded over several nodes, and a rollback would change only one "
+			"shard. Resume the job from an earlier checkpoint instead",
+			model);
+	shared_home_finish(&home);
+	return error_report(code, &reason);
+}

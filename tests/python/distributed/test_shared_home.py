@@ -1,0 +1,187 @@
+"""A job whose nodes share the state directory needs no settings, and is one run on the login node."""
+
+import json
+import shutil
+from dataclasses import replace
+
+import emad
+import numpy as np
+import pytest
+import requeued_rank
+from ranks import need_gloo
+from requeued_job import Cluster
+from requeued_rank import NAME, Launch
+
+safetensors = pytest.importorskip("safetensors.numpy")
+needs_fsdp2 = pytest.mark.skipif(not hasattr(requeued_rank, "init_device_mesh"), reason="needs FSDP2")
+pytestmark = [pytest.mark.long, need_gloo, needs_fsdp2, pytest.mark.filterwarnings("ignore::emad.MetricWarning")]
+
+JOB = Launch("abc", 0, 16, saves=[16], scores={8: 1, 16: 2}, options={"posthoc": 4, "every": 4})
+ORDINARY = {"w": np.ones(3, np.float32)}
+
+
+@pytest.fixture(scope="module")
+def finished(tmp_path_factory):
+    """Has the directories of JOB in "job", and of the same training in one process in "reference"."""
+    directory = tmp_path_factory.mktemp("finished")
+    Cluster(directory / "job", "home").launch(JOB)
+    Cluster(directory / "reference", "home").launch(replace(JOB, hosts="a", parallelism="none"))
+    return directory
+
+
+@pytest.fixture
+def login(tmp_path, monkeypatch):
+    """An empty cluster, on whose login node this process runs."""
+    cluster = Cluster(tmp_path, "home")
+    monkeypatch.delenv("EMAD_SOCKET", raising=False)
+    monkeypatch.setenv("EMAD_STATE_DIR", str(cluster.state))
+    monkeypatch.chdir(tmp_path)
+    yield cluster
+    cluster.log_out()
+
+
+@pytest.fixture
+def cluster(login, finished):
+    for name in "state", "step-16":
+        shutil.copytree(finished / "job" / name, login.directory / name, dirs_exist_ok=True)
+    return login
+
+
+@pytest.fixture
+def reference(finished):
+    with emad.Client(f"dir://{finished}/reference/state") as client:
+        yield client
+
+
+def values_of(client, **options):
+    with client.view(NAME, **options) as view:
+        return {name: view[name].copy() for name in view}
+
+
+def rows_of(cluster, *command):
+    done = cluster.emactl(*command, "--json")
+    assert done.returncode == 0, done.stderr
+    return [json.loads(line) for line in done.stdout.splitlines()]
+
+
+def stored_bytes(cluster):
+    files = (path.stat() for path in cluster.state.rglob("*") if path.is_file())
+    return sum({file.st_ino: file.st_size for file in files}.values())
+
+
+def tuned(client):
+    return client.tune(NAME, lambda weights: float(weights["up.weight"].sum()), lower=True, trials=3).best.value
+
+
+def test_python_reads_the_whole_model_by_name(cluster, reference):
+    with emad.Client() as client:
+        for options in {}, {"best": "loss"}, {"step": 8}, {"tensors": ["up.weight"]}, {"module": requeued_rank.Net()}:
+            np.testing.assert_equal(values_of(client, **options), values_of(reference, **options))
+        client.export(NAME, None, "ema.safetensors")
+        np.testing.assert_equal(safetensors.load_file("ema.safetensors"), values_of(reference))
+        assert [row["value"] for row in client.scores(NAME)["loss"]["scores"]] == [1, 2]
+        assert tuned(client) == tuned(reference)
+        assert "up.weight" not in values_of(client, part=True)
+
+
+def test_list_and_verify_cover_all_nodes(cluster, reference):
+    (row,), whole = rows_of(cluster, "list"), values_of(reference)
+    assert (row["tensors"], row["parameters"]) == (len(whole), sum(one.size for one in whole.values()))
+    assert row["disk_bytes"] == pytest.approx(stored_bytes(cluster), rel=0.01)
+    assert cluster.emactl("verify", cluster.state).returncode == 0
+    max(cluster.state.glob("node-2/checkpoints/run%net/*/ema.safetensors")).write_bytes(b"damaged")
+    assert cluster.emactl("verify", cluster.state).returncode == 65
+    assert cluster.emactl("export", NAME, "-o", "ema.safetensors").returncode == 65
+
+
+def test_an_error_names_from_if_the_other_shards_are_elsewhere(cluster):
+    for node in 1, 2:
+        (cluster.state / f"node-{node}").rename(cluster.state / str(node))
+    for _ in "beside the first shard", "in the parent of all":
+        for command in ["export"], ["posthoc", "--std", "0.1"]:
+            done = cluster.emactl(*command, NAME, "-o", "ema.safetensors")
+            assert done.returncode != 0 and "--from" in done.stderr
+        cluster.emactl("remove", NAME)
+
+
+def test_a_rollback_is_refused(cluster):
+    before = cluster.files()
+    for choice in ["--step", "8"], ["--aside"]:
+        assert cluster.emactl("rollback", NAME, *choice).returncode == 65
+    with emad.Client() as client, pytest.raises(emad.ManifestError):
+        client.rollback(NAME, 8)
+    assert cluster.files() == before
+
+
+@pytest.mark.parametrize("node", [0, 2])
+def test_nothing_is_removed_while_a_node_trains(cluster, node, monkeypatch):
+    monkeypatch.setenv("EMAD_STATE_DIR", str(cluster.state_of("c", node)))
+    with emad.Client(f"node://{node}") as client, client.trainer(NAME, ORDINARY, resume="never") as trainer:
+        trainer.push(1, ORDINARY)
+        trainer.flush()
+        client.checkpoint(NAME)
+        before = cluster.files()
+        assert json.loads(cluster.emactl("remove", NAME, "--json").stderr)["error"]["code"] == emad.BusyError.code
+        assert cluster.files() == before
+    cluster.log_out(cluster.state_of("c", node))
+
+
+@pytest.mark.parametrize("hosts, parallelism", [("b", "fsdp"), ("ba", "ddp")])
+def test_a_run_that_is_no_longer_sharded_is_read_and_removed_whole(cluster, reference, hosts, parallelism):
+    cluster.launch(Launch(hosts, 16, 24, parallelism, options=JOB.options))
+    with emad.Client() as client:
+        np.testing.assert_equal(values_of(client, best="loss"), values_of(reference, best="loss"))
+        assert client.export(NAME, None, "ema.safetensors").step == 24
+    (row,) = rows_of(cluster, "list")
+    assert row["disk_bytes"] == pytest.approx(stored_bytes(cluster), rel=0.01)
+    assert rows_of(cluster, "remove", NAME)[0]["freed_disk_bytes"] == row["disk_bytes"]
+    assert cluster.files() == rows_of(cluster, "list") == []
+
+
+def test_a_later_ordinary_run_has_the_name(cluster, reference):
+    with emad.Client() as client:
+        with client.trainer(NAME, ORDINARY, resume="never") as trainer:
+            for step in 1, 2:
+                trainer.push(step, ORDINARY)
+                trainer.flush()
+                assert rows_of(cluster, "export", NAME, "-o", "ema.safetensors")[0]["step"] == step
+                assert cluster.emactl("posthoc", NAME, "--std", "0.1", "--dry-run").returncode != 0
+                with pytest.raises(emad.NoVersionError):
+                    client.view(NAME, best="loss")
+                client.checkpoint(NAME)
+        assert rows_of(cluster, "list")[0]["parameters"] == 3
+        (archived,) = client.history(NAME)["archived"]
+        assert client.rollback(NAME, 1).step == 1
+        client.rollback(NAME, run=archived["id"])  # The other nodes still have that run, so it is whole again.
+        client.checkpoint(NAME)
+        np.testing.assert_equal(values_of(client), values_of(reference))
+
+
+def test_a_shard_is_not_restored_without_the_others(cluster):
+    for url in "node://1", None:
+        with emad.Client(url) as client, client.trainer(NAME, ORDINARY, resume="never") as trainer:
+            trainer.push(1, ORDINARY)
+            trainer.flush()
+            client.checkpoint(NAME)
+    assert cluster.emactl("rollback", NAME, "--aside").returncode == 65
+
+
+def test_a_run_that_is_only_named_like_a_copy_stays(login):
+    with emad.Client() as client:
+        for step, name in enumerate([NAME, f"{NAME}+rank1"], 1):
+            with client.trainer(name, ORDINARY) as trainer:
+                trainer.push(step, ORDINARY)
+        client.checkpoint()
+        assert len(rows_of(login, "list")) == 2
+        client.remove(NAME)
+    assert [row["model"] for row in rows_of(login, "list")] == [f"{NAME}+rank1"]
+
+
+def test_the_other_runs_of_a_job_stay_in_the_directory_itself(login):
+    reports = login.launch(Launch("ab", 0, 4, script=requeued_rank.train_several))
+    assert [one["daemons"] for one in reports] == [1, 1]
+    assert {row["model"] for row in rows_of(login, "list")} == {"sharded-0", "sharded-1", "own-0", "own-1"}
+    for name in "sharded-0", "sharded-1":
+        assert rows_of(login, "export", name, "-o", "ema.safetensors")[0]["step"] == 4
+        shards = [one["closed"] for one in reports]
+        np.testing.assert_equal(safetensors.load_file("ema.safetensors")["up.weight"], np.concatenate(shards))

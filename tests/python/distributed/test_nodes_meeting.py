@@ -39,7 +39,7 @@ def test_ranks_that_all_come_go_on(store):
 
 def test_a_rank_that_does_not_come_is_named_as_soon_as_collectives_would_give_up(store):
     store.set_timeout(datetime.timedelta(seconds=1))
-    with pytest.raises(emad.TimeoutError, match=r"rank 1 at node 1 \(b\) did not ask for it in 1 s.*--max-restarts"):
+    with pytest.raises(emad.TimeoutError, match=r"rank 1 at node 1 \(b\) did not call it within 1 s.*--max-restarts"):
         Meeting("average", 0, NAMES).await_all("the average", 7, 600)
 
 
@@ -66,17 +66,17 @@ def test_a_late_rank_is_awaited_as_long_as_its_daemon_makes_progress(store, monk
         return renewals[-1]
 
     monkeypatch.setattr(Patience, "renew", renew_after_progress)
-    with pytest.raises(emad.TimeoutError, match="did not ask for it"):
+    with pytest.raises(emad.TimeoutError, match="did not call it"):
         Meeting("average", 0, NAMES).await_all("the average", 7, 0.05)
     assert renewals == [True, True, True, False]
 
     renewals.clear()
-    with pytest.raises(emad.TimeoutError, match="did not ask for it"):
+    with pytest.raises(emad.TimeoutError, match="did not call it"):
         Meeting("given", 0, NAMES).await_all("save()", 7, 0.05, is_renewed=False)
     assert renewals == [False]
 
     renewals.clear()
-    with pytest.raises(emad.TimeoutError, match="has made no such average"):
+    with pytest.raises(emad.TimeoutError, match="has not created or loaded"):
         _await_note(IDLE_CLIENT, store, "note", 0.05)
     assert renewals == [True, True, True, False]
 
@@ -126,5 +126,5 @@ def test_a_first_rank_that_has_ended_is_no_rank_that_is_late(monkeypatch, store_
 
 
 def test_replicas_hear_that_the_first_process_has_ended(store_that_has_gone):
-    with pytest.raises(emad.Error, match="has ended before it made this average"):
+    with pytest.raises(emad.Error, match="has ended before it created this EMA"):
         _await_note(IDLE_CLIENT, store_that_has_gone, "note", 600)

@@ -545,7 +545,7 @@ def test_a_replica_waits_for_rank_0_as_long_as_the_daemon_works(tmp_path):
     with training(tmp_path, slow_disk(3)) as process:
         with pytest.raises(emad.TimeoutError):
             process.client.checkpoint("net", timeout=0)
-        with pytest.raises(emad.TimeoutError, match="has made no such average"):
+        with pytest.raises(emad.TimeoutError, match="has not created or loaded"):
             copies._await_note(process.client, torch.distributed.HashStore(), "never", 1)
         written = process.client.status()["checkpoint"]["writing"]
         assert not written or written[0]["written_bytes"] > FILE_BYTES / 2

@@ -313,7 +313,7 @@ class Reader:
         if plan is None or not reads_across_nodes:
             self.flush()
             return None
-        plan.await_all("the average", session.record.count.updates, OTHERS_SECONDS)
+        plan.await_all("the EMA", session.record.count.updates, OTHERS_SECONDS)
         failure: Exception | None = None
         before, refusal = self._refusal, ""
         try:

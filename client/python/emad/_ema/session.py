@@ -267,7 +267,7 @@ class Session:
             self._close_trainer()
             first_step, preferred = self._first_step(), self._in_stored_form()
             specification, mine, refusal = self.topology.together(
-                lambda: self._join(resume, updates, first_step, preferred), "register its part of the model"
+                lambda: self._join(resume, updates, first_step, preferred), "register its shard of the model"
             )
         per_rank = self.topology.gather("how the run differs", (mine, str(refusal)))
         mismatch, text = max(per_rank, key=lambda one: _WORST_LAST.index(one[0]))
@@ -294,7 +294,7 @@ class Session:
         with self.locking_name():
             self.topology.together(
                 lambda: self._register(start, step, resume, rewind, profiles, first_step, lineage=lineage),
-                "register its part of the model",
+                "register its shard of the model",
             )
         self.topology.registered(self.registered(), self.client.timeout)
 
@@ -349,7 +349,7 @@ class Session:
         for profile, seed in seeds.items():
             boxes = boxes_in({name: value for name, value in seed.values.items() if name not in self.topology.further})
             is_double = any(self.topology.gather("the dtype", any(box.dtype is torch.float64 for box in boxes)))
-            self.topology.together(lambda: self._seed(profile, seed, step, is_double), "load its part of the EMA")  # noqa: B023
+            self.topology.together(lambda: self._seed(profile, seed, step, is_double), "load its shard of the EMA")  # noqa: B023
 
     def bring_back(self, run: str | None) -> None:
         """Makes an archived run the current one. This is a collective: all ranks must call it.

@@ -194,7 +194,7 @@ class Sharded(Topology):
     def registered(self, trainer: EngineTrainer, timeout: float) -> None:
         # Tell the daemon that other nodes hold shards of this EMA. It forgets this whenever the job registers anew.
         if self.has_other_nodes:
-            self.together(lambda: together.begin(self.plan, trainer, timeout), "register its part of the model")
+            self.together(lambda: together.begin(self.plan, trainer, timeout), "register its shard of the model")
 
     def launch(self) -> int:
         return self.plan.ballot

@@ -366,8 +366,8 @@ class Copies:
             return note
         if local_rank is None:
             raise NoModelError(
-                f"the average '{note.model}' is at the daemon of {writer.host}, and nothing says which process is the first one here "
-                "(LOCAL_RANK): start the training with torchrun, or let all processes talk to that daemon (EMAD_SOCKET)"
+                f"rank 0 keeps the EMA '{note.model}' on {writer.host}, and LOCAL_RANK is not set on this host. Start "
+                "the job with torchrun, or set EMAD_SOCKET to that host's daemon on all ranks"
             )
         self.is_first, self.elsewhere = True, (note, writer)
         return None
@@ -379,7 +379,7 @@ class Copies:
         """
         store, key = rendezvous.store(), _next(f"{self._key}/{topic}")
         if store is None:
-            raise Error("these processes have no store in which the first one could tell the others")
+            raise Error("the process group has no store, so the ranks cannot agree on every=: pass a number")
         if self.is_first and self.elsewhere is None:
             store.set(key, str(mine))
             return mine
@@ -405,12 +405,10 @@ class Copies:
         store, seconds = rendezvous.store(), max(client.timeout, _NOTE_SECONDS_MIN)
         if store is None:
             raise Error(
-                "these processes have no store in which rank 0 could say what its EMA is called: make it on rank 0 "
-                "alone, and read it elsewhere with Client.view"
+                "the process group has no store, so the ranks cannot share one EMA. Create it on rank 0 only, and read "
+                "it on other ranks with Client.view()"
             )
-        with warn_if_slow(
-            "the average", lambda: "the first process of DistributedDataParallel, which has to make it, too"
-        ):
+        with warn_if_slow("the EMA", lambda: "rank 0, which must create or load it too"):
             note, writer = _await_note(client, store, f"{key}/{_counts.get(key, 0) + 1}", seconds, self._is_same_writer)
         count_of(key)  # count the note only once it is read, so that a retry after a timeout waits for the same one
         self._last = note, writer
@@ -427,10 +425,7 @@ def _await_note(
             store.wait([key], datetime.timedelta(seconds=max(_NOTE_POLL_SECONDS, deadline - time.monotonic())))
         except RuntimeError as error:
             if time.monotonic() < deadline - _POLL_SECONDS:
-                raise Error(
-                    "the first process of DistributedDataParallel, which averages for all, has ended before it made this average: its log "
-                    "says why"
-                ) from error
+                raise Error("rank 0 has ended before it created this EMA; see its log") from error
             # Keep waiting while a daemon makes progress, because rank 0 may need it to allocate or load a large model.
             before, work = work, _work_of(client)
             has_progress = patience.renew() or (work is not None and work != before)
@@ -438,7 +433,7 @@ def _await_note(
                 deadline = time.monotonic() + seconds
                 continue
             raise TimeoutError(
-                f"the first process of DistributedDataParallel has made no such average in {seconds:g} s; it averages for all"
+                f"rank 0 has not created or loaded this EMA in {seconds:g} s; under DDP it must"
             ) from error
         note, writer = _note_at(store, key)
         is_checked = note.is_registered and not is_known(writer)
@@ -492,4 +487,4 @@ def await_step(
         if is_rolled_back():
             return
         if deadline.left() == 0:
-            raise TimeoutError(f"the first process has not pushed step {step} of '{model}' in {deadline.seconds:g} s")
+            raise TimeoutError(f"rank 0 has not sent step {step} of '{model}' in {deadline.seconds:g} s")

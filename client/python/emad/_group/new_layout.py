@@ -190,7 +190,7 @@ class _Rank(Trainer):
         handle = self._begin(values)
         with (
             self._enclosing(handle, enclosure),
-            warn_if_slow("the average", lambda: "the daemon of this host to take over its part"),
+            warn_if_slow("the EMA", lambda: "the daemon of this host to store its shard"),
         ):
             return self._push(handle, step, _abi.EMAD_PUSH_WAIT if wait else 0, None)
 
@@ -257,7 +257,7 @@ class _Carrier:
         try:
             if is_source and self._ranks[0].last_step != source.step:
                 raise Error(
-                    f"'{model}' has gone on to step {self._ranks[0].last_step} meanwhile: end its earlier ranks, "
+                    f"'{model}' has advanced to step {self._ranks[0].last_step} meanwhile: stop the earlier job, "
                     "and start again"
                 )
             self._ranks.append(_Rank(client, model, absent, rank=1, pieces={name: [] for name in held}, **options))
@@ -303,7 +303,7 @@ class _Carrier:
         enclosure = enclosure_of(None, metadata or None, name, facts.updates, facts.calls or None)
         result = trainer.push_average(source.step, values, enclosure, wait=rank == 1)
         if result.outcome not in ("accepted", "applied", "started"):
-            raise RefusedError(f"the average '{profile}' was not taken over ({result.outcome}): {result.refusal}")
+            raise RefusedError(f"the profile '{profile}' could not be resharded ({result.outcome}): {result.refusal}")
 
     def close(self) -> None:
         for trainer in self._ranks:

@@ -114,7 +114,7 @@ def save(plan: Plan, views: tuple[View, View] | None, path: str | os.PathLike[st
         failure = file.finish()
     elif file is not None:
         file.drop()
-    plan.raise_if_any_failed(failure, "save the average")
+    plan.raise_if_any_failed(failure, "save the EMA")
     lost = [(name, count) for some in plan.all_gather("the overflows", overflows) for name, count in some if count]
     mine = file and file.byte_count, views and (views[0].version, views[0].decay)
     byte_count, facts = plan.all_gather("the file", mine)[0]

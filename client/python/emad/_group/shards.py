@@ -110,9 +110,9 @@ def _gather_rank_infos(
         raise error
     for other, info in enumerate(every):
         if info.error and not info.daemon:
-            raise Error(f"rank {other} could not register its part of the model on {info.host}: {info.error}")
+            raise Error(f"rank {other} could not register its shard of the model on {info.host}: {info.error}")
         if info.error:
-            raise TypeError(f"rank {other} cannot average its part of the model on {info.host}: {info.error}")
+            raise TypeError(f"rank {other} cannot average its shard of the model on {info.host}: {info.error}")
     return every
 
 
@@ -301,7 +301,7 @@ class Plan:
     ) -> Iterator[tuple[str, list[Any]]]:
         """Yields each name with all ranks' shards of that tensor. This is a collective: all ranks must call it."""
         if names:
-            self.raise_if_any_failed(failure, "read its part of the average")
+            self.raise_if_any_failed(failure, "read its shard of the EMA")
         for name in names:
             yield name, self.share(parts.get(name, []), lambda _: True)
 

@@ -39,7 +39,7 @@ def begin(plan: Plan, trainer: Registration, timeout: float) -> None:
     behind by a step. All ranks must call this function. Raises RefusedError if the daemon has rejected the initial
     weights.
     """
-    with warn_if_slow("the average", lambda: trainer.waits_for() or "the daemon of this host"):
+    with warn_if_slow("the EMA", lambda: trainer.waits_for() or "the daemon of this host"):
         try:
             trainer.flush(max(timeout, _START_SECONDS))
         except TimeoutError:
@@ -85,7 +85,7 @@ def choose_step(plan: Plan, client: Client, model: str, profile: str, refusal: s
         raise failure
     for part, text in every:
         if text:
-            raise Error(f"{part.node} cannot read its part of the average '{model}': {text}")
+            raise Error(f"{part.node} cannot read its shard of the EMA '{model}': {text}")
     parts = list(dict.fromkeys(part for part, _ in every))  # the ranks of one node report the same values
     warn_differences(model, parts)
     common = min(part.step for part in parts)

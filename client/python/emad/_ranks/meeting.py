@@ -95,7 +95,7 @@ class Meeting:
         """Wraps a PyTorch collective that all ranks call. If it fails, the RuntimeError names the missing ranks."""
         call = self._next("collective")
         try:
-            with warn_if_slow("the average", lambda: self._missing_at(call)):
+            with warn_if_slow("the EMA", lambda: self._missing_at(call)):
                 self._come_to(call)
                 yield
         except RuntimeError as error:
@@ -134,7 +134,7 @@ class Meeting:
         # Use a thread, because store calls can block forever when the network is down.
         asking = threading.Thread(target=ask, daemon=True)
         asking.start()
-        trouble = f"nothing has come from others over the network for {seconds:g} s"
+        trouble = f"no other rank has answered for {seconds:g} s"
         with (
             warn_if_slow(what, lambda: f"{self._missing_at(call)}, up to {seconds:g} s"),
             contextlib.suppress(queue.Empty),
@@ -146,7 +146,7 @@ class Meeting:
                 return
             trouble = f"the first rank cannot be reached: {answer!s}"
             if answer == b"late":
-                trouble = f"{_named(lambda: self._missing_at(call))} did not ask for it in {seconds:g} s"
+                trouble = f"{_named(lambda: self._missing_at(call))} did not call it within {seconds:g} s"
         raise TimeoutError(
             f"{what} needs all {len(self._names)} ranks where several nodes average a model together, and {trouble}. "
             "If a host is lost, start the training again without it: torchrun does so with --max-restarts"

@@ -269,4 +269,4 @@ def value_of(held: Held, given: Any, box: Box) -> torch.Tensor:
     for one in boxes_of(given):
         if (one.offset, one.extent) == (box.offset, box.extent):
             return one.in_own(local_of(given))
-    raise ManifestError(f"tensor '{held.name}' of the state is spread in another way than the model")
+    raise ManifestError(f"tensor '{held.name}' of the state is sharded differently than the model")

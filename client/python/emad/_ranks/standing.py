@@ -35,8 +35,8 @@ def warn_differences(model: str, parts: Sequence[Standing]) -> None:
     for part in parts:
         if any(abs(a - b) > _APART for a, b in zip(part.steps, oldest.steps)):
             warn(
-                f"'{model}': the part of the average at {part.node} is younger than the others: its daemon lost it, and has made "
-                f"{part.updates} updates since"
+                f"'{model}': the shard at {part.node} is younger than the others: its daemon lost it, and has averaged "
+                f"only {part.updates} updates since"
             )
         if part.step < latest:
             warn(f"'{model}': {part.node} has averaged step {part.step}, and others step {latest}")

@@ -69,7 +69,7 @@ def is_refused(session: Session, problems: Sequence[str]) -> bool:
     """
     for rank, theirs in enumerate(session.topology.gather("what is wrong with the state", list(problems[:1]))):
         if theirs and not problems:
-            raise StateError(f"rank {rank} cannot load its part of the state: {theirs[0]}")
+            raise StateError(f"rank {rank} cannot load its shard of the state: {theirs[0]}")
     return bool(problems)
 
 
@@ -147,7 +147,7 @@ def _together(session: Session, work: Callable[[], T]) -> T:
             is_whole = plan is not None and plan.placement is not None
             raise StateError(f"{error}. {_WITHOUT_FILES if is_whole else _SAME_PARALLELISM}") from None
 
-    return session.topology.together(advised, "load its part of the state")
+    return session.topology.together(advised, "load its shard of the state")
 
 
 def _warn_lacking(name: str, lacking: Sequence[str], is_callback: bool) -> None:

@@ -360,7 +360,7 @@ class Follower(Resumer):
             if has_update_failed:
                 self._note, self._loads = note, note.loads
                 # Raise TimeoutError, so that this rank handles the failure as if its own request had timed out.
-                raise TimeoutError("rank 0, which averages for all, has failed")
+                raise TimeoutError("rank 0 could not update the EMA; see its log")
             note = self._replicas.next_note(self._session.client)
         return note
 

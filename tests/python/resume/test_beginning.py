@@ -110,7 +110,7 @@ def test_a_stored_model_that_is_tuned_with_a_new_optimizer_begins_anew(client, n
     script.end()
     del checkpoint["optimizer"]
     script = Script(client, name, checkpoint=checkpoint)
-    with pytest.warns(emad.ResumeWarning, match="optimizer is fresh"):
+    with pytest.warns(emad.ResumeWarning, match="no optimizer state"):
         script.train(1, 4)
     assert script.ema.updates == 4
     alone = Script(client, f"{name}/alone", checkpoint=checkpoint)

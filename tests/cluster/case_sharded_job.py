@@ -1,7 +1,7 @@
 """A sharded job without settings is killed, and requeued on swapped hosts. A third node is the login node.
 
-Expected: each rank resumes its own shard, and the login node reads, lists and removes the run by its name. The guest has
-no PyTorch, so the ranks choose their daemons with the code of emad.torch, and then push their shards as NumPy arrays.
+Expected: each rank resumes its own shard, and the login node reads, lists and removes the run by its name. The guest
+has no PyTorch, so the ranks choose their daemons with the code of emad.torch, and push their shards as NumPy arrays.
 """
 
 import functools

@@ -780,7 +780,7 @@ class Client(Connection):
 
         Raises:
             NoModelError, NoVersionError: There is no such model or version. The message says which versions there are.
-            ManifestError: The checkpoint has other tensors, or the run is sharded over nodes that share the directory.
+            ManifestError: The checkpoint has other tensors, or the run has shards in other nodes' directories.
             VersionError: The daemon is too old to choose a run.
             BusyError: With aside or run, the model has a trainer.
             SystemCallError: With errno EACCES, the client has neither the admin permission, nor the push permission and the model's

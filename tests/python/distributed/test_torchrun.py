@@ -47,7 +47,8 @@ SHARDED = "model = fully_shard(model)\nopt = torch.optim.SGD(model.parameters(),
 STEP = "    model(batch).square().mean().backward()\n"
 
 
-SHARDED_BY_HAND, JOINED = (text for _, text in examples(PAGE, "## Multi-node: a daemon per node"))
+PLAIN_JOB, ON_LOGIN_NODE, JOINED = (text for _, text in examples(PAGE, "## Multi-node: a daemon per node"))
+EVALUATED_JOB = examples(PAGE, "## An evaluator beside the job")[0][1]
 LISTEN, READ = (text for _, text in examples(PAGE, "## Read from another node"))
 
 
@@ -134,7 +135,8 @@ def test_ranks_share_memory_with_the_daemon_or_reach_it_over_the_network(listeni
 @pytest.mark.long
 @needs_no_daemon
 def test_the_daemon_of_each_host_averages_what_its_ranks_hold(home, emactl, tmp_path):  # noqa: F811
-    said = train(tmp_path, SHARDED_BY_HAND.splitlines(), home)
+    line = "EMAD_STATE_DIR=~/run42/{0} torchrun --nnodes 2 --node-rank {0} --master-addr gpu1 train.py"
+    said = train(tmp_path, map(line.format, range(2)), home)
     assert "Warning: emad" not in "".join(said)
     assert (tmp_path / "average" / ".metadata").exists()
     for node in range(2):
@@ -161,12 +163,9 @@ def test_the_daemon_of_each_host_averages_what_its_ranks_hold(home, emactl, tmp_
 @pytest.mark.long
 @needs_no_daemon
 def test_the_job_with_an_evaluator_ends_when_its_last_version_is_scored(home, emactl, tmp_path):  # noqa: F811
-    job = (
-        examples(PAGE, "## Plan a large run")[0][1]
-        .replace("-node 8", "-node 1")
-        .replace("100000", "50")
-        .replace("1000", "20")
-    )
+    watch = "emactl watch run42/net --only-new --every 20 --until-end --score loss --exec 'python3 evaluate.py {file}'"
+    job = f"export EMAD_STATE_DIR=~/run42; emactl start; {watch} --timeout 3600 &\n{PLAIN_JOB}\nwait; emactl stop"
+    job = job.replace("-node 8", "-node 1")
     (tmp_path / "train.py").write_text(
         (ROOT / "client/examples/ddp.py").read_text().replace("examples/ddp", "run42/net")
     )
@@ -196,12 +195,17 @@ def test_the_job_with_an_evaluator_ends_when_its_last_version_is_scored(home, em
 
 @pytest.mark.long
 @needs_no_daemon
-def test_the_sharded_job_is_evaluated_and_then_exported_and_tuned(home, emactl, tmp_path):  # noqa: F811
+@pytest.mark.parametrize("has_evaluator", [False, True])
+def test_the_sharded_job_is_scored_and_then_exported_and_tuned(home, emactl, tmp_path, has_evaluator):  # noqa: F811
     safetensors = pytest.importorskip("safetensors.torch")
     port = str(free_port())
-    _, job, after = (text for _, text in examples(PAGE, "## Plan a large run"))
+    job, after = PLAIN_JOB, ON_LOGIN_NODE
+    if has_evaluator:
+        job, after = EVALUATED_JOB, "\n".join(f"{line} --from ~/run42" for line in after.splitlines()[1:-1])
     job = job.replace("-node 8", "-node 1").replace("1000", "20").replace("7475", port)
     script = (ROOT / "client/examples/ddp.py").read_text().replace('"examples/ddp"', '"run42/net", posthoc=10')
+    if not has_evaluator:
+        script = script.replace("    dist.barrier()", "    ema.score(loss=1.0)")
     sharded = "from torch.distributed.fsdp import fully_shard as DistributedDataParallel"
     (tmp_path / "train.py").write_text(re.sub("from .* import DistributedDataParallel", sharded, script))
     shutil.copy(ROOT / "client/examples/evaluate.py", tmp_path)
@@ -216,7 +220,9 @@ def test_the_sharded_job_is_evaluated_and_then_exported_and_tuned(home, emactl, 
         settings = tmp_path / f"config{node}/emad/emad.conf"
         settings.parent.mkdir(parents=True)
         settings.write_text(f"[network]\nlisten=tcp://127.0.0.{node + 1}:{port}\ntoken-file={tmp_path}/tokens\n")
-    task = 'SLURM_NNODES=2 SLURM_NODEID={0} XDG_CONFIG_HOME=$PWD/config{0} "$@"'
+    task = 'SLURM_NNODES=2 SLURM_NODEID={0} "$@"'
+    # Each step of a Slurm job has its own daemon, as a node has.
+    task = ("XDG_CONFIG_HOME=$PWD/config{0} " if has_evaluator else "SLURM_JOB_ID=7 SLURM_STEP_ID={0} ") + task
     program(tmp_path, "srun", f"{task.format(1)} & {task.format(0)} && wait $!")
     program(tmp_path, "scontrol", "echo 127.0.0.1; echo 127.0.0.2")
     program(tmp_path, "torchrun", f'exec {warm_python()} -m torch.distributed.run "$@"')
@@ -225,11 +231,22 @@ def test_the_sharded_job_is_evaluated_and_then_exported_and_tuned(home, emactl, 
     home.update(PATH=path, PYTHONPATH=str(PACKAGE), PET_MASTER_PORT=str(free_port()))
     options = {"env": home, "cwd": tmp_path, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
     (during,) = all_said([subprocess.Popen(["sh", "-ec", job], **options)])
-    assert "step 50, version" in during
+    assert ("step 50, version" in during) if has_evaluator else any(tmp_path.glob("**/node-1/checkpoints/*"))
     (later,) = all_said([subprocess.Popen(["sh", "-ec", after], **options)])
     assert "still open" not in later
     for file in ("best/model.safetensors", "tuned.safetensors"):
         assert safetensors.load_file(tmp_path / file)["weight"].shape == (1, 8)
+    assert any(tmp_path.glob("**/checkpoints/**/*.safetensors")) == has_evaluator
+
+
+def test_a_preempted_task_ends_the_training_and_then_stops_its_daemon(tmp_path):
+    program(tmp_path, "scontrol", "echo gpu1")
+    program(tmp_path, "srun", 'exec "$@"')
+    program(tmp_path, "emactl", '[ "$1" = watch ] || echo "$1"')
+    program(tmp_path, "torchrun", "trap 'echo ended; exit 1' TERM; kill $PPID; while :; do sleep 0.01; done")
+    environment = {"PATH": f"{tmp_path}/bin:{os.environ['PATH']}"}
+    done = subprocess.run(["sh", "-ec", EVALUATED_JOB], env=environment, cwd=tmp_path, capture_output=True, check=False)
+    assert done.stdout.split() == [b"start", b"ended", b"stop"]
 
 
 @needs_no_daemon

@@ -47,7 +47,7 @@ RUN_BY = {
             "Multi-node: one daemon",
             "Multi-node: a daemon per node",
             "Read from another node",
-            "Plan a large run",
+            "An evaluator beside the job",
         ],
         "tests/python/docs/test_examples.py": ["DistributedDataParallel"],
         "tests/python/stacks/stack_jobs.py": ["torchtitan", "Megatron"],

@@ -65,6 +65,7 @@ int shard_init(struct shard *shard, const char *name, const struct safetensors *
 		.index = (uint32_t)index,
 		.count = (uint32_t)count,
 		.has_launch = launch.bytes > 0,
+		.is_copy = json_slice_is(json_slice_member(mark, "copy"), "true"),
 		.is_restored = is_restored(contents),
 		.is_unfinished = json_slice_member(metadata_of(contents, "emad.metadata"), "emad.unfinished").bytes > 0,
 		.partial_step = json_slice_number(metadata_of(contents, "emad.partial_step"), 0),

@@ -21,6 +21,7 @@ struct shard_mark {
 	uint32_t node, node_count;
 	uint32_t index, count; /* among the distinct shards: replicas, as with HSDP, have the same index */
 	bool has_launch;
+	bool is_copy;          /* it is a DDP node's NAME+rankN */
 	bool is_restored;      /* a resume has restored this version, so an earlier launch has computed it */
 	bool is_unfinished;    /* a resume is still moving it to another layout */
 	uint64_t partial_step; /* the last step at which a guard has skipped some tensors; 0: none */

@@ -41,12 +41,12 @@ void shared_home_finish(struct shared_home *home)
 	paths_finish(&home->nodes);
 }
 
-/* A user may have given a run such a name. A job's copies have its lineage, or in release 0.2.0 equal parameters. */
+/* A user may have given a run such a name. Copies are marked; those of release 0.2.0 have equal parameters. */
 static bool is_copy_of(const struct stored_checkpoint *copy, const struct stored_checkpoint *original)
 {
 	if (!copy)
 		return !original || original->job.count > 0;
-	return copy->job.count > 0 || (original && copy->manifest->fingerprint == original->manifest->fingerprint);
+	return copy->mark.is_copy || (original && copy->manifest->fingerprint == original->manifest->fingerprint);
 }
 
 bool shared_home_is_copy(const struct shared_home *home, const char *name, char ret_model[MODEL_NAME_BYTES_MAX + 1])

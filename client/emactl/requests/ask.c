@@ -7,6 +7,7 @@
 #include "client/connection/nodes.h"
 #include "client/connection/own_daemon.h"
 #include "client/connection/state_directory.h"
+#include "client/emactl/requests/whole_runs.h"
 #include "proto/system/user_settings.h"
 
 #include <stdio.h>
@@ -59,7 +60,7 @@ static int answer_get(const struct emactl *emactl, ask_question *question, ask_m
 	if (status)
 		return status;
 	/* Any other answer would be that of the first daemon alone. */
-	if (client->node_count > 0 && about != emad_scores_json) {
+	if (client->node_count > 0 && about != whole_runs_scores) {
 		code = nodes_refuse(client, &reason);
 		status = output_error(emactl, code, "%s", reason.text);
 	} else {

@@ -11,6 +11,9 @@
  */
 int whole_runs_list(struct emad_client *client, const char *only, int timeout_ms, char **ret_json);
 
+/* As emad_scores_json, with the scores of all nodes. */
+int whole_runs_scores(struct emad_client *client, const char *model, int timeout_ms, char **ret_json);
+
 /*
  * Replaces *client by one of the state directories, if the daemon has only a shard of this version and they have the
  * others. Returns 0, or an exit status with the error printed.

@@ -662,7 +662,7 @@ class Client(Connection):
         if self.nodes:
             with self._joined() as joined:
                 return joined.scores(model, timeout)
-        return _scores.read(self, model, timeout)
+        return _scores.read(self._stored(model, timeout) or self, model, timeout)
 
     def tune(
         self,

@@ -1,6 +1,7 @@
 """A job whose nodes share the state directory needs no settings, and is one run on the login node."""
 
 import json
+import os
 import shutil
 from dataclasses import replace
 
@@ -126,6 +127,16 @@ def test_nothing_is_removed_while_a_node_trains(cluster, node, monkeypatch):
     cluster.log_out(cluster.state_of("c", node))
 
 
+def test_the_claims_of_a_killed_job_do_not_keep_its_run(cluster):
+    for node in "", "node-1", "node-2":
+        claim = cluster.state / node / "claims/run%net/0123456789abcdef@gone"
+        claim.parent.mkdir(parents=True, exist_ok=True)
+        claim.touch()
+        os.utime(claim, (1e9, 1e9))
+    rows_of(cluster, "remove", NAME)
+    assert cluster.files() == []
+
+
 @pytest.mark.parametrize("hosts, parallelism", [("b", "fsdp"), ("ba", "ddp")])
 def test_a_run_that_is_no_longer_sharded_is_read_and_removed_whole(cluster, reference, hosts, parallelism):
     cluster.launch(Launch(hosts, 16, 24, parallelism, options=JOB.options))
@@ -136,6 +147,12 @@ def test_a_run_that_is_no_longer_sharded_is_read_and_removed_whole(cluster, refe
     assert row["disk_bytes"] == pytest.approx(stored_bytes(cluster), rel=0.01)
     assert rows_of(cluster, "remove", NAME)[0]["freed_disk_bytes"] == row["disk_bytes"]
     assert cluster.files() == rows_of(cluster, "list") == []
+
+
+def test_without_a_state_a_smaller_job_takes_the_shard_of_a_node_that_has_left(cluster):
+    options = {**JOB.options, "resume": "adapt", "former_urls": ["node://2"]}
+    reports = cluster.launch(Launch("cb", 16, 24, loads_ema=False, options=options))
+    assert [(one["warned"], one["updates"]) for one in reports] == [([], 24)] * 2
 
 
 def test_a_later_ordinary_run_has_the_name(cluster, reference):

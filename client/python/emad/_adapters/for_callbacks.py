@@ -12,7 +12,7 @@ from .._ema import state as states
 from .._ema.arguments import name_of, number
 from .._ema.module_source import ModuleSource
 from .._ema.options import Options
-from .._ema.record import Phase, Schedule
+from .._ema.record import Schedule
 from .._ema.score_feed import ScoreFeed
 from .._ema.setup import Setup
 from .._models.modes import Modes
@@ -123,7 +123,7 @@ class CallbackEMA(ModelEMA):
         # An empty state is allowed, and makes the EMA start from the model's weights.
         state = dataclasses.replace(state, is_as_saved="values" not in (extras or {}), is_strict=bool(state.values))
         # A checkpoint without extras says nothing of its form, so a stored run's form counts, if there is one.
-        keeps_form = extras == {} or (extras is None and self._engine.session.record.phase is not Phase.FRESH)
+        keeps_form = extras == {} or (extras is None and not self._engine.is_first_run)
         schedule = None if keeps_form else self._schedules.get((extras or {}).get("is_fused"))
         self._engine.reconfigure(schedule, state)
 

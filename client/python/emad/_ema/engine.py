@@ -143,6 +143,11 @@ class Engine:
         return self.session.record.is_undecided
 
     @property
+    def is_first_run(self) -> bool:
+        """Whether the name had no stored run, and the job has neither loaded a state nor made an update yet."""
+        return self.session.record.phase is Phase.FRESH
+
+    @property
     def is_between_updates(self) -> bool:
         """Whether the caller is the training thread, and not a signal handler that has interrupted the engine."""
         return self.turns.is_between_updates

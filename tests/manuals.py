@@ -13,6 +13,7 @@ import shutil
 import subprocess
 import sys
 
+import manual_lines
 from run_suite import run_suite
 
 ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
@@ -69,7 +70,8 @@ def flowing(text):
             lines += [*([".Pp"] if wants_break else []), *sentences(" ".join(running))]
             running, wants_break = [], False
         if block and not line.startswith("  "):
-            lines += literal(block)
+            is_code = any(re.search(r"\w\(.*\);", line) for line in block)
+            lines += literal(manual_lines.code("\n".join(block)) if is_code else manual_lines.table(block))
             block, wants_break = [], True
         if not line.strip():
             wants_break = bool(lines)
@@ -160,7 +162,7 @@ def emactl_commands():
         lines += flowing(parts["description"])
         if "options" in parts:
             lines += option_items(parts["options"])
-        lines += [".Pp", "Examples:", *literal(parts["examples"].strip("\n").split("\n"))]
+        lines += [".Pp", "Examples:", *literal(manual_lines.commands(parts["examples"].strip("\n").split("\n")))]
         lines += [".Pp", "Exit status:", *exits(parts["exit codes"])]
     return lines
 
@@ -246,7 +248,7 @@ def header_declarations():
             if comment:
                 lines += [*([] if lines[-1].startswith(".Ss") else [".Pp"]), *flowing(comment)]
             if code:
-                lines += literal(line.expandtabs(8) for line in code.split("\n"))
+                lines += literal(manual_lines.code(code))
     return lines
 
 
@@ -378,9 +380,19 @@ def pages_are_good_mdoc():
     return None
 
 
+def pages_fit_into_80_columns():
+    if not shutil.which("mandoc"):
+        return "mandoc is not installed"
+    for path in PAGES.values():
+        shown = subprocess.check_output(["mandoc", "-T", "ascii", os.path.join(ROOT, path)], text=True)
+        wide = [line for line in re.sub(".\b", "", shown).splitlines() if len(line) > 80]
+        assert not wide, f"{path}: {wide}"
+    return None
+
+
 TESTS = (
     lists_are_those_of_the_programs, every_option_command_and_key_is_explained, pages_refer_to_pages_that_there_are,
-    pages_are_good_mdoc,
+    pages_are_good_mdoc, pages_fit_into_80_columns,
 )
 
 

@@ -332,7 +332,7 @@ int message_split(const uint8_t *bytes, size_t count, const uint8_t **ret_header
 	X(JUMP, "norm-jump", "refused: the norm of a tensor has changed by more than `norm_jump`")                    \
 	X(COALESCED, "coalesced", "it gave way to a newer one, which stands for its call as well")                    \
 	X(SKIPPED, "skipped", "never on the wire: the library found no free stage, and its policy is to skip")        \
-	X(READ, "read", "averaged, and published when all voters agree: for earlier releases of the library")
+	X(READ, "read", "averaged, and published when all voters agree: for clients of 0.1.0")
 
 enum outcome {
 #define X(name, wire, text) OUTCOME_##name,

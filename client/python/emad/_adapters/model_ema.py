@@ -276,7 +276,7 @@ class ModelEMA(ModuleAverage):
         """Loads a saved state, and resumes the run that saved it. That run keeps its scores up to the state's step.
 
         Args:
-            state_dict: What ``state_dict()`` has returned, in this or an earlier release.
+            state_dict: What ``state_dict()`` has returned, in any release since 0.1.0.
 
         Raises:
             emad.ManifestError: The state does not fit the model.

@@ -34,7 +34,8 @@ static void on_unsaved_overdue(int number)
 /* Ends the process when the end of a failed start takes too long. */
 static void on_failure_overdue(int number)
 {
-	static const char text[] = "emad: a library hangs, probably for lack of memory or threads (see the limits on tasks and memory)\n";
+	static const char text[] = "emad: exiting because a library call hangs, probably for lack of memory or "
+	                           "threads (see the limits on tasks and memory)\n";
 
 	(void)number;
 	(void)!write(STDERR_FILENO, text, sizeof text - 1);

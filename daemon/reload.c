@@ -40,7 +40,7 @@ static void faults_say(const struct config_faults *faults, struct daemon_log *da
 	uint32_t shown = reasons_say(faults, EVENT_ERROR, daemon_log);
 
 	snprintf(text, sizeof text, "the configuration was not reloaded: it has %" PRIu32 " error%s%s", faults->count,
-	         faults->count == 1 ? "" : "s", shown < faults->count ? ", the first of which are above" : "");
+	         faults->count == 1 ? "" : "s", shown < faults->count ? "; the first ones are logged above" : "");
 	outcome_say(daemon_log, EVENT_ERROR, text);
 }
 

@@ -109,7 +109,7 @@ static int answer_decode(struct client_answer *answer, const uint8_t *bytes, siz
 	if (code)
 		return code;
 	if (!(answer->reply.present & REPLY_HAS(status)) || answer->reply.status > 0 || answer->reply.status < -20000)
-		return reason_set(reason, STATUS_EPROTOCOL, "the daemon's answer has no valid status");
+		return reason_set(reason, STATUS_EPROTOCOL, "invalid reply from the daemon: it has no valid status");
 	return 0;
 }
 

@@ -58,7 +58,7 @@ struct parser {
 	bool is_excerpt; /* the header lacks some of the file's tensors */
 };
 
-#define AS_SAFETENSORS ": 'python3 -m emad.migrate FILE --to safetensors -o NEW.safetensors' makes a safetensors file of it"
+#define AS_SAFETENSORS ": convert it with 'python3 -m emad.migrate FILE --to safetensors -o NEW.safetensors'"
 
 /* Other files that people take for weights. Their first eight bytes, read as a size, are larger than any header. */
 static const struct other_kind {
@@ -68,10 +68,10 @@ static const struct other_kind {
 	{"<", "a web page"},
 	{"\x1f\x8b", "compressed: 'gunzip' unpacks it"},
 	{"\x28\xb5\x2f\xfd", "compressed: 'unzstd' unpacks it"},
-	{"\x89HDF", "an HDF5 file, as Keras writes them"},
+	{"\x89HDF", "an HDF5 file, probably from Keras"},
 	{"GGUF", "a GGUF file"},
-	{"PK\3\4", "a zip archive, as torch.save writes them" AS_SAFETENSORS},
-	{"\x80\2", "a pickle, as torch.save has written them" AS_SAFETENSORS},
+	{"PK\3\4", "a zip archive, probably from torch.save" AS_SAFETENSORS},
+	{"\x80\2", "a pickle, probably from torch.save" AS_SAFETENSORS},
 	{"\x80\3", "a pickle" AS_SAFETENSORS},
 	{"\x80\4", "a pickle" AS_SAFETENSORS},
 	{"\x80\5", "a pickle" AS_SAFETENSORS},

@@ -71,8 +71,10 @@ static bool rule_is_hidden(const struct profile *profile, uint32_t rule, struct 
 			return false;
 		/* `average` leaves integers to later rules. */
 		if (before->entry == ENTRY_AVERAGE && hidden->entry != ENTRY_AVERAGE)
-			reason_set(ret_why, 0, "%s: rule %u (%.40s) gets only integer tensors, because rule %u (%.40s) averages the "
-			           "others: put it first to apply it to all", profile->name, rule + 1, hidden->pattern, i + 1, before->pattern);
+			reason_set(ret_why, 0,
+			           "%s: rule %u (%.40s) applies only to integer tensors, because rule %u (%.40s) "
+			           "matches the others first: move it before that rule",
+			           profile->name, rule + 1, hidden->pattern, i + 1, before->pattern);
 		else
 			reason_set(ret_why, 0,
 			           "%s: rule %u (%.40s) is never used, because rule %u (%.40s) matches all its "

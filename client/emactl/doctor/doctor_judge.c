@@ -208,9 +208,10 @@ static void judge_group(const struct doctor_facts *facts, struct doctor_findings
 static void judge_lock(const struct doctor_facts *facts, struct doctor_findings *findings)
 {
 	if (facts->lock_bytes_max == DOCTOR_UNKNOWN)
-		doctor_find(findings, "locked memory", DOCTOR_OK, "no limit for %s; emad itself locks none", facts->user);
+		doctor_find(findings, "locked memory", DOCTOR_OK, "no limit for user %s; emad does not lock any memory",
+		            facts->user);
 	else
-		doctor_find(findings, "locked memory", DOCTOR_OK, "%s for %s; emad itself locks none",
+		doctor_find(findings, "locked memory", DOCTOR_OK, "%s for user %s; emad does not lock any memory",
 		     format_bytes(facts->lock_bytes_max).text, facts->user);
 }
 

@@ -518,7 +518,7 @@ static int twins_resolve(const struct weights_folder *pipeline, struct average_t
 int average_tensors_match_pipeline(const struct safetensors *average, const struct weights_folder *pipeline,
                                    struct average_tensors *ret_tensors, struct reason *reason)
 {
-	struct reason nearest = {"none has all of its tensors in safetensors files and in the EMA"};
+	struct reason nearest = {"no component has safetensors files whose tensors are all in the EMA"};
 	uint32_t found_max = 0;
 	bool fits = false;
 

@@ -599,13 +599,13 @@ def _check_private_uses() -> None:
         )
     if not hasattr(Trainer, "_load_from_checkpoint"):
         warn(
-            f"with transformers {__version__} a resume may load a checkpoint's directory '{_FOLDER}' as a further "
+            f"with transformers {__version__}, resuming may mistake a checkpoint's directory '{_FOLDER}' for another "
             "PEFT adapter",
             UsageWarning,
         )
     if STEP not in rewrite_logs({_Tag(STEP): 0}):
         warn(
-            f"with transformers {__version__} the loggers show the scores of other processes under other names "
-            "than 'ema/NAME'",
+            f"with transformers {__version__}, scores from other processes are not logged as 'ema/NAME', but under "
+            "other names",
             UsageWarning,
         )

@@ -91,7 +91,7 @@ const struct config_key config_keys[] = {
 	{ "limits", "lease-min", CONFIG_DURATION_MS, AT(settings.lease_min_ms), "30s", 0, 365 * DAY_MS, NULL, true,
 	  "How long a reader can hold back updates when all slots are in use." },
 	{ "limits", "wait-max", CONFIG_DURATION_MS, AT(settings.wait_max_ms), "1h", 1, 365 * DAY_MS, NULL, true,
-	  "Longest wait that a request may ask for." },
+	  "Maximum timeout that a client may request." },
 	{ "limits", "handshake-timeout", CONFIG_DURATION_MS, AT(handshake_timeout_ms), "10s", 1, DAY_MS, NULL, true,
 	  "The daemon closes a connection that has not completed its handshake after this time." },
 	{ "limits", "message-timeout", CONFIG_DURATION_MS, AT(message_timeout_ms), "30s", 1, DAY_MS, NULL, true,
@@ -180,7 +180,7 @@ const struct config_key config_keys[] = {
 	  "When the daemon falls behind, the trainer waits (block), or the next push replaces a waiting one "
 	  "(coalesce)." },
 	{ "model", "stride", CONFIG_COUNT, DEFAULT_AT(stride), "1", 1, INT64_MAX, NULL, true,
-	  "Steps between two calls of the schedules." },
+	  "Training steps per EMA update, such as 10 for a trainer that pushes every 10th step." },
 	{ "model", "slots", CONFIG_COUNT, DEFAULT_AT(slot_count), NULL, 2, SLOT_COUNT_MAX, NULL, true,
 	  "Replaces slots= of [limits]." },
 	{ "model", "stages", CONFIG_COUNT, DEFAULT_AT(stage_count), NULL, 1, STAGE_COUNT_MAX, NULL, true,

@@ -142,7 +142,8 @@ static void verified(struct service *service, const struct instant *now, struct 
 	if (job->status != 0 && claims_is_released(service, model->name)) {
 		/* Another daemon may have continued or removed the run, so this copy must not be written. */
 		service_event(service, EVENT_WARNING, model->name, job->status,
-			      "%s: its checkpoint of step %" PRIu64 " is gone, so its copy in memory is dropped too: %s",
+			      "%s: its checkpoint of step %" PRIu64 " is missing, so the model is removed from memory "
+			      "too: %s",
 			      model->name, job->checkpoint.step, store_job_message(job));
 		service_remove(service, model);
 	} else if (job->status != 0) {

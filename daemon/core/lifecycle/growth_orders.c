@@ -62,7 +62,7 @@ static void slot_refused(const struct service *service, struct model *model, int
 		              "%s: %s, because there is no memory for another copy of the EMA: %s",
 			      model->name,
 			      versions_whole_count(&model->versions) == HOLES_SLOT_COUNT && model->versions.former >= 0
-				      ? "if all its trainers end at once, the nodes may have no step in common"
+				      ? "if the job is killed, the nodes may have no common step to resume from"
 				      : "updates have to wait for readers and checkpoints",
 			      reason->text[0] ? reason->text : status_text(code));
 	model->growth.told = true;

@@ -147,7 +147,8 @@ static int refinement_make(struct call *call, const struct model *model, const s
 
 	if (!enclosure->seeds || (bytes != sizeof(float) && bytes != sizeof(double)) || offset >= bytes)
 		return reason_set(&call->reason, STATUS_EARGUMENT,
-		                  "refine_bytes needs a profile, must be 4 or 8, and must be larger than refine_offset");
+		                  "invalid request: refine_bytes needs a profile, must be 4 or 8, and must be larger "
+		                  "than refine_offset");
 	if (!model_newest_facts(model, (uint32_t)geometry_profile(model->geometry, enclosure->profile)))
 		return reason_set(&call->reason, STATUS_ENOVERSION, "profile '%s' has no EMA to refine: seed it first",
 		                  enclosure->profile);
@@ -283,10 +284,11 @@ static int push_take(struct call *call, struct model *model, uint32_t rank, cons
 	if (call->service->stopping && !shutdown_takes(call->service, model, rank, push->step))
 		return reason_set(&call->reason, STATUS_ESHUTDOWN, "the daemon is shutting down");
 	if (push->sequence == 0)
-		return reason_set(&call->reason, STATUS_EARGUMENT, "sequence must not be 0");
+		return reason_set(&call->reason, STATUS_EARGUMENT, "invalid request: sequence must not be 0");
 	if (!model->ranks[rank].stages.memory.base)
 		return reason_set(&call->reason, STATUS_EARGUMENT,
-		                  "rank %" PRIu32 " of '%s' has no stages yet: send attach on the attach socket first, or claim",
+		                  "rank %" PRIu32 " of '%s' has no staging buffers yet: send 'attach' (local) or "
+		                  "'claim' (remote) before pushing",
 		                  rank, model->name);
 	if (is_update(model, push)) {
 		model->ranks[rank].trainer.push_count++;
@@ -303,7 +305,9 @@ static int push_take(struct call *call, struct model *model, uint32_t rank, cons
 	}
 	/* The trainer votes on the step when it has been read. Without that vote, half of the average might be of the next step. */
 	if (call->request->present & REQUEST_HAS(ballot) && !facts_are_voted_on(&model->facts, call->request->ballot))
-		code = reason_set(&call->reason, STATUS_EARGUMENT, "'%s' is not voted on in the ballot of the push: send voters first",
+		code = reason_set(&call->reason, STATUS_EARGUMENT,
+		                  "this push belongs to another multi-node launch of '%s': the client must send "
+		                  "'voters' first",
 		                  model->name);
 	if (!code && !push->seeds && !(call->request->present & REQUEST_HAS(weight)))
 		code = gap_check(call, model, push->step);

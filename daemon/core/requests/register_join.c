@@ -49,7 +49,7 @@ static bool registration_end(struct service *service, struct model *model, uint3
 	rank_vacate(record);
 	for (uint32_t r = 0; model->world > 1 && r < model->world; r++)
 		if (r == rank || trainer_is_gone(&model->ranks[r].trainer))
-			update_drop_incomplete(model, r, "a rank registered again before all ranks had pushed it",
+			update_drop_incomplete(model, r, "a rank restarted before all ranks had pushed this step",
 			                       &service->counters);
 	/* A waiting registration is handled again whenever its model has changed: so mark the model only if it has. */
 	if (changed)

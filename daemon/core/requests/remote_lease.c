@@ -263,7 +263,7 @@ int lease_handle(struct call *call)
 	int code;
 
 	if (number == 0)
-		return reason_set(&call->reason, STATUS_EARGUMENT, "lease must not be 0");
+		return reason_set(&call->reason, STATUS_EARGUMENT, "invalid request: lease must not be 0");
 	if (lease) {
 		if (!remote_lease_stands(lease))
 			return remote_lease_revoked(call, number);
@@ -318,8 +318,9 @@ static int range_check(struct call *call, const struct fetch *fetch, uint64_t of
 		return 0;
 	if (offset < lease->data_offset || !runs_is_boundary(&lease->runs, offset - lease->data_offset) ||
 	    !runs_is_boundary(&lease->runs, offset + count - lease->data_offset))
-		return reason_set(&call->reason, STATUS_EARGUMENT, "%" PRIu64 " bytes from byte %" PRIu64 " on are not aligned to the "
-		                  "elements, which start at byte %" PRIu64 ": only these have another dtype", count,
+		return reason_set(&call->reason, STATUS_EARGUMENT,
+		                  "cannot convert %" PRIu64 " bytes at offset %" PRIu64 " to another dtype: the range "
+		                  "is not aligned to the elements, which start at byte %" PRIu64, count,
 		                  offset, lease->data_offset);
 	return 0;
 }
@@ -334,13 +335,17 @@ static int fetch_measure(struct call *call, struct fetch *fetch)
 	fetch->ranges = call->body_bytes > 0 ? call->body : NULL;
 	fetch->range_count = fetch->ranges ? call->body_bytes / FETCH_RANGE_BYTES : 1;
 	if (fetch->ranges && (call->body_bytes % FETCH_RANGE_BYTES != 0 || fetch->range_count > FETCH_RANGE_COUNT_MAX))
-		return reason_set(&call->reason, STATUS_ELIMIT, "%zu bytes of ranges: each has %d, and at most %d are possible",
+		return reason_set(&call->reason, STATUS_ELIMIT,
+		                  "invalid request: the list of ranges has %zu bytes; each range takes %d, and at "
+		                  "most %d are allowed",
 		                  call->body_bytes, FETCH_RANGE_BYTES, FETCH_RANGE_COUNT_MAX);
 	for (uint64_t i = 0; i < fetch->range_count; i++) {
 		range_get(call, fetch, i, &offset, &count);
 		if (count > CHUNK_BYTES_MAX - sum)
-			return reason_set(&call->reason, STATUS_ELIMIT, "%" PRIu64 " bytes after %" PRIu64 " others: at most %d are "
-			                  "possible at once", count, sum, CHUNK_BYTES_MAX);
+			return reason_set(&call->reason, STATUS_ELIMIT,
+			                  "the request is too large: it asks for %" PRIu64 " bytes in addition to "
+			                  "%" PRIu64 ", and the limit is %d",
+			                  count, sum, CHUNK_BYTES_MAX);
 		code = range_check(call, fetch, offset, count);
 		if (code)
 			return code;
@@ -350,7 +355,8 @@ static int fetch_measure(struct call *call, struct fetch *fetch)
 					     : runs_wire_bytes(&lease->runs, fetch->wire, offset - lease->data_offset, count);
 	}
 	if (sum != call->request->count)
-		return reason_set(&call->reason, STATUS_EARGUMENT, "count is %" PRIu64 ", and the ranges are of %" PRIu64 " bytes",
+		return reason_set(&call->reason, STATUS_EARGUMENT,
+		                  "invalid request: count is %" PRIu64 ", but the ranges add up to %" PRIu64 " bytes",
 		                  call->request->count, sum);
 	return 0;
 }

@@ -116,8 +116,8 @@ static int name_resolve(struct call *call, struct request *request, char *name, 
 	if ((model && resolve_slot(call, model, step) >= 0) || steps_checkpoint(service, run, step)) {
 		if (request->present & REQUEST_HAS(step) ? request->step != step : request->min_step > step)
 			return reason_set(&call->reason, STATUS_ENOVERSION,
-					  "'%s' names only the version of step %" PRIu64
-					  ": for another step, ask for '%s'",
+					  "'%s' is the stored version of step %" PRIu64 ": to read another step, use "
+					  "the name '%s'",
 					  name, step, run);
 		snprintf(name, MODEL_NAME_BYTES_MAX + 1, "%s", run);
 		request->model = text_of(name);

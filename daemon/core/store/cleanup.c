@@ -349,8 +349,8 @@ static void deletion_log(struct service *service, const struct instant *now, con
 	};
 
 	service_event_about(service, &about,
-			    "%s: deleting %s %016" PRIx64 " (step %" PRIu64 "), %" PRIu64 " MiB that have not changed "
-			    "for %" PRIu64 " h (%s=)",
+			    "%s: deleting %s %016" PRIx64 " (step %" PRIu64 ", %" PRIu64 " MiB, unchanged for "
+			    "%" PRIu64 " h) because of a limit (%s=)",
 			    directory->model, what, directory->summary.run.id, directory->summary.step,
 			    item->bytes >> 20,
 			    now->wall_us > item->changed_us ? (now->wall_us - item->changed_us) / 3600000000 : 0,
@@ -379,7 +379,7 @@ static void model_delete(struct service *service, const struct instant *now, str
 		while (r < runs.count && runs.items[r].directory != directory)
 			r++;
 		deletion_log(service, now, item,
-			     r < runs.count ? kinds[runs.items[r].kind] : "the snapshot= files of run");
+			     r < runs.count ? kinds[runs.items[r].kind] : "the snapshots of run");
 		if (r < runs.count)
 			goes[r] = has_runs = true;
 		else

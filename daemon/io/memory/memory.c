@@ -36,7 +36,9 @@ static void segment_keep(const struct memory_maker *maker, const struct memory *
 	memory_segment_name(memory->segment, name);
 	code = maker->options.keep(maker->options.context, name, memory->fd);
 	if (code && !reason->text[0])
-		reason_set(reason, code, "%s (%" PRIu64 " bytes) could not be stored for a restart: %s", name, memory->bytes,
+		reason_set(reason, code,
+		           "shared memory segment %s (%" PRIu64 " bytes) will not survive a restart of the daemon: %s",
+		           name, memory->bytes,
 		           code == -EXFULL ? "systemd's fd store is full, so after a crash its model resumes from its "
 "last checkpoint: raise FileDescriptorStoreMax=" : strerror(-code));
 }

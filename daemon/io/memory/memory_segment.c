@@ -214,7 +214,8 @@ static int facts_check(int fd, bool is_sealed, const struct stat *facts, struct 
 		return reason_set(reason, STATUS_ECORRUPT, "its permissions are %04o, and they must be 0600, so that no other user can "
 		                  "have written to it", facts->st_mode & 07777);
 	if (facts->st_size <= 0 || facts->st_size % LAYOUT_PAGE_BYTES != 0)
-		return reason_set(reason, STATUS_ECORRUPT, "it has %jd bytes, and whole pages of %d bytes are needed",
+		return reason_set(reason, STATUS_ECORRUPT,
+		                  "it has %jd bytes, which is not a multiple of the page size, %d",
 		                  (intmax_t)facts->st_size, LAYOUT_PAGE_BYTES);
 	/* A segment may have holes, but one without any memory was never made. */
 	if (hole_measure(fd, facts) == (uint64_t)facts->st_size)

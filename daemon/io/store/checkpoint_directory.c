@@ -180,7 +180,7 @@ int files_manifest_replace(const struct files_place *place, int directory, const
 	files_temporary_name(place, FILES_MANIFEST, temporary);
 	/* A crash may have left a new manifest half-written. */
 	if (calls->unlinkat(directory, temporary, 0) != 0 && errno != ENOENT)
-		return files_failed(place, reason, "removing what was left half-written,", temporary);
+		return files_failed(place, reason, "removing the incomplete checkpoint", temporary);
 	code = files_file_write(place, directory, temporary, &content, reason);
 	if (!code)
 		code = files_claim_check(place, reason);
@@ -191,7 +191,7 @@ int files_manifest_replace(const struct files_place *place, int directory, const
 		return files_claim_check(place, reason) != 0 ? STATUS_EBUSY : code;
 	}
 	if (files_synchronise(place, directory) != 0)
-		return files_failed(place, reason, "synchronising the directory of", FILES_MANIFEST);
+		return files_failed(place, reason, "syncing the directory of", FILES_MANIFEST);
 	return 0;
 }
 
@@ -330,7 +330,7 @@ int files_checkpoint_mark(const struct files_place *place, int parent, const str
 		code = files_failed(place, reason, "removing", FILES_MARK);
 	}
 	if (!code && files_synchronise(place, directory) != 0)
-		code = files_failed(place, reason, "synchronising the directory of", FILES_MARK);
+		code = files_failed(place, reason, "syncing the directory of", FILES_MARK);
 	place->calls->close(directory);
 	return code;
 }

@@ -83,7 +83,7 @@ static int contents_write(const struct files_place *place, int directory, struct
 			code = files_failed(place, reason, "renaming", names.final);
 	}
 	if (!code && files_synchronise(place, directory) != 0)
-		code = files_failed(place, reason, "synchronising the directory of", FILES_MANIFEST);
+		code = files_failed(place, reason, "syncing the directory of", FILES_MANIFEST);
 	return code;
 }
 
@@ -178,7 +178,7 @@ int files_checkpoint_write(const struct files_place *place, int directory, struc
 	if (files_synchronise(place, directory) == 0)
 		return 0;
 	/* Nobody knows whether the checkpoint's name would outlive a power cut, so the checkpoint is removed. */
-	code = files_failed(place, reason, "synchronising the directory of", name);
+	code = files_failed(place, reason, "syncing the directory of", name);
 	if (files_claim_check(place, &ignored) == 0)
 		(void)files_checkpoint_delete(place, directory, name, &ignored);
 	return code;

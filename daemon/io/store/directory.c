@@ -33,7 +33,7 @@ static int root_synchronise(const struct files_place *place, int root, struct re
 	if (above < 0 && (errno == EACCES || errno == EPERM))
 		return 0;
 	if (above < 0 || files_synchronise(place, above) != 0)
-		code = files_failed(place, reason, "synchronising the directory above", place->state_dir);
+		code = files_failed(place, reason, "syncing the parent directory of", place->state_dir);
 	if (above >= 0)
 		place->calls->close(above);
 	return code;
@@ -146,12 +146,12 @@ static int open_in(const struct files_place *place, int parent, const char *name
 		return files_failed(place, reason, "opening the directory", path);
 	/* Synchronises the name even if it was there: the daemon that made it may have been killed before it did so. */
 	if (calls->fstat(fd, &facts) != 0) {
-		code = files_failed(place, reason, "looking at the directory", path);
+		code = files_failed(place, reason, "reading the status of the directory", path);
 	} else if (facts.st_uid != geteuid() && !(place->owner && facts.st_uid == *place->owner)) {
 		errno = EPERM;
 		code = files_failed(place, reason, "opening the directory", path);
 	} else if (makes && files_synchronise(place, parent) != 0) {
-		code = files_failed(place, reason, "synchronising the parent of", path);
+		code = files_failed(place, reason, "syncing the parent directory of", path);
 	}
 	if (code)
 		calls->close(fd);

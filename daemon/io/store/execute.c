@@ -17,7 +17,7 @@ static int synchronise(const struct workspace *workspace, int fd, const char *na
 {
 	if (files_synchronise(workspace->place, fd) == 0)
 		return 0;
-	return files_failed(workspace->place, reason, "synchronising the directory of", name);
+	return files_failed(workspace->place, reason, "syncing the directory of", name);
 }
 
 /* ---- directories ------------------------------------------------------------------------------------------------- */

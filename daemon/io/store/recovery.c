@@ -163,7 +163,7 @@ static int item_fill(const struct files_place *place, int directory, const struc
 static void names_settle(const struct files_place *place, int model, int directory, struct store_job *job)
 {
 	if (files_synchronise(place, directory) != 0 || files_synchronise(place, model) != 0)
-		(void)files_failed(place, &job->reason, "it may be gone after a power cut: synchronising the directory of",
+		(void)files_failed(place, &job->reason, "it may be lost in a power failure: syncing the directory of",
 		                   job->directory);
 }
 

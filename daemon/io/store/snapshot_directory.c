@@ -32,7 +32,7 @@ static int failed(const struct snapshot_directory *directory, const char *what, 
 
 static int synchronise(const struct snapshot_directory *directory)
 {
-	return files_synchronise(directory->workspace->place, directory->fd) == 0 ? 0 : failed(directory, "synchronising", directory->name);
+	return files_synchronise(directory->workspace->place, directory->fd) == 0 ? 0 : failed(directory, "syncing", directory->name);
 }
 
 static void touch(const struct snapshot_directory *directory)
@@ -116,7 +116,7 @@ static int label_set(const struct snapshot_directory *directory, int parent, con
 			return failed(directory, "making the label", label);
 		place->calls->close(fd);
 	}
-	return files_synchronise(place, parent) == 0 ? 0 : failed(directory, "synchronising the label", label);
+	return files_synchronise(place, parent) == 0 ? 0 : failed(directory, "syncing the label", label);
 }
 
 int snapshot_directory_label(struct snapshot_directory *directory, const struct run_identity *owner)

@@ -126,7 +126,7 @@ static int file_write(const struct snapshot_directory *directory, uint64_t step,
 		return files_claim_check(place, directory->reason) != 0 ? STATUS_EBUSY : code;
 	}
 	if (files_synchronise(place, directory->fd) != 0) {
-		code = failed(directory, "synchronising the directory of", name);
+		code = failed(directory, "syncing the directory of", name);
 		(void)place->calls->unlinkat(directory->fd, name, 0);
 	}
 	return code;

@@ -173,7 +173,7 @@ int files_file_write(const struct files_place *place, int directory, const char 
 		return files_failed(place, reason, "making", content->name);
 	code = bytes_write(&writer, reason);
 	if (!code && files_synchronise(place, writer.fd) != 0)
-		code = files_failed(place, reason, "synchronising", content->name);
+		code = files_failed(place, reason, "syncing", content->name);
 	if (place->calls->close(writer.fd) != 0 && !code)
 		code = files_failed(place, reason, "closing", content->name);
 	return code;

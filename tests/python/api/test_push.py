@@ -65,7 +65,7 @@ def test_nan_is_refused_and_names_the_tensor_and_the_count(client, name):
         refused = trainer.push(1, bad, wait=True)
         assert refused.outcome == "nonfinite"
         assert refused.version == 0
-        assert "b" in refused.refusal and "2" in refused.refusal
+        assert "1 tensor, first in 'b'" in refused.refusal
         with client.view(name) as view:
             assert view.step == 0
             assert (view["b"] == 1).all()

@@ -181,7 +181,7 @@ def test_a_trainer_hears_how_long_another_job_waits_for_its_name(client, daemon,
 def test_the_name_of_one_version_explains_that_it_has_no_other_step(client, name):
     with client.trainer(name, WEIGHTS) as trainer:
         trainer.push(10, WEIGHTS, wait=True)
-        with pytest.raises(emad.NoVersionError, match=re.escape(f"of step 10: for another step, ask for '{name}'")):
+        with pytest.raises(emad.NoVersionError, match=re.escape(f"to read another step, use the name '{name}'")):
             client.view(f"{name}@10", min_step=11)
 
 

@@ -17,7 +17,7 @@ from torch import nn
 from torch.multiprocessing.reductions import StorageWeakRef
 from whole_models import MODULES, Job
 
-pytestmark = pytest.mark.filterwarnings("ignore:emad. beside", "error::pytest.PytestUnraisableExceptionWarning")
+pytestmark = pytest.mark.filterwarnings("ignore:emad. ignoring", "error::pytest.PytestUnraisableExceptionWarning")
 
 FREEING = [kind for kind in KINDS if kind != "EMA"]  # the original of that one has the model, too
 

@@ -615,7 +615,7 @@ def test_tensors_without_an_average_are_carried_along(client, name):
         model.register_buffer(key, table)
     model.turn = nn.Parameter(torch.tensor([1 + 2j, 3 - 4j]))
     ema = emad.torch.ModelEMA(model, name=name, client=client, schedule="constant:decay=0.5;drop=u16")
-    assert "not averaged: sparse (sparse_coo float32), q8 (quint8)" in ema.report
+    assert "without averaging: sparse (sparse_coo float32), q8 (quint8)" in ema.report
     with torch.no_grad():
         model.turn += 2j
     model.sparse = model.sparse * 2
@@ -686,7 +686,7 @@ def test_ranges_that_quantization_has_seen_are_carried_along(client, name):
     model.qconfig = quantization.get_default_qat_qconfig("fbgemm")
     quantization.prepare_qat(model.train(), inplace=True)
     ema = emad.torch.ModelEMA(model, schedule="constant:decay=0.5", name=name, client=client)
-    assert "not averaged: 0.activation_post_process" in ema.report
+    assert "without averaging: 0.activation_post_process" in ema.report
     start = ema.ema[1].weight.clone()
     for _ in range(2):
         model(torch.rand(2, 3))
@@ -746,7 +746,7 @@ def test_buffers_that_are_no_numbers_are_carried_along(client, name):
 def test_a_model_without_shapes_asks_for_a_batch(client, name):
     model = nn.Sequential(nn.LazyLinear(2))
     with pytest.raises(
-        emad.ManifestError, match=r"'0\.weight' of the model has no shape yet: run a batch through the model first"
+        emad.ManifestError, match=r"'0\.weight' .* has no shape yet: run a batch through the model first"
     ):
         emad.torch.ModelEMA(model, name=name, client=client)
     model(torch.ones(1, 3))

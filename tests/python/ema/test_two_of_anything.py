@@ -185,7 +185,7 @@ def check_fence_at_each_line(client, name, **options):
 
 
 @pytest.mark.long
-@pytest.mark.filterwarnings("ignore:ignoring .* because schedule=")
+@pytest.mark.filterwarnings("ignore:.*because schedule=")
 def test_a_swap_in_another_thread_may_come_at_any_line_of_an_update(client, name):
     check_fence_at_each_line(client, name)
 

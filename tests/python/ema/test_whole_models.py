@@ -25,7 +25,7 @@ from whole_models import MODULES, Job, check_every_way, keys_of
 
 HALF = "constant:decay=0.5"
 pytestmark = [
-    pytest.mark.filterwarnings("ignore:emad. beside", "ignore:torch.distributed is disa"),
+    pytest.mark.filterwarnings("ignore:emad. ignoring", "ignore:torch.distributed is disa"),
     pytest.mark.filterwarnings("ignore:.*teacher_model:emad.ResumeWarning"),
 ]
 

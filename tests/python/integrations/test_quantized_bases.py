@@ -13,7 +13,7 @@ from torch import nn
 from whole_models import Job, check_every_way
 
 HALF = "constant:decay=0.5"
-pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("ignore:emad. beside", "ignore:torch.distributed is disa")]
+pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("ignore:emad. ignoring", "ignore:torch.distributed is disa")]
 
 
 @pytest.fixture(autouse=True)

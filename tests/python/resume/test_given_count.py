@@ -6,7 +6,7 @@ import pytest
 import torch
 from ema_classes import KINDS, Training, plain
 
-pytestmark = pytest.mark.filterwarnings("ignore:ignoring .* because schedule=", "ignore::emad.ResumeWarning")
+pytestmark = pytest.mark.filterwarnings("ignore:.*because schedule=", "ignore::emad.ResumeWarning")
 
 SCHEDULES = [None, "yolo:decay=0.99,tau=10", "timm:warmup=1", "swa"]
 

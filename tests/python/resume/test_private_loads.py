@@ -242,7 +242,7 @@ def test_a_state_without_a_header_gets_the_other_profiles_of_its_step(client, na
         (torch.zeros(4), emad.ManifestError, {}),
     ],
 )
-@pytest.mark.filterwarnings("ignore:ignoring .* because schedule=")
+@pytest.mark.filterwarnings("ignore:.*because schedule=")
 def test_an_error_of_the_state_comes_from_the_load(client, name, value, error, options):
     training, checkpoints, shown = trained(client, name, **options)
     with pytest.raises(error):

@@ -310,7 +310,7 @@ START_TEST(what_cannot_be_kept_is_there_all_the_same_and_told)
 	memory = make(5, 2, PAGE);
 	ck_assert_int_eq(made->status, 0);
 	ck_assert_ptr_nonnull(memory[1].base);
-	ck_assert_msg(strstr(made->reason.text, "emad-0000000000000005 (4096 bytes) could not be stored for a restart") != NULL,
+	ck_assert_msg(strstr(made->reason.text, "emad-0000000000000005 (4096 bytes) will not survive a restart") != NULL,
 	              "%s", made->reason.text);
 	memory_drop(maker, &memory[0]);
 	memory_drop(maker, &memory[1]);
@@ -347,7 +347,7 @@ static const struct {
 	const char *says;
 } bad[] = {
 	{ "emad-00000000000000ff", 0, 0600, SEALS, 0, false, false, false, "it has 0 bytes" },
-	{ "emad-00000000000000ff", 5000, 0600, SEALS, 0, false, false, false, "it has 5000 bytes, and whole pages of 4096" },
+	{ "emad-00000000000000ff", 5000, 0600, SEALS, 0, false, false, false, "it has 5000 bytes, which is not a multiple" },
 	{ "emad-00000000000000ff", PAGE, 0640, SEALS, 0, false, false, false, "its permissions are 0640" },
 	{ "emad-00000000000000ff", PAGE, 0602, SEALS, 0, false, false, false, "its permissions are 0602" },
 	{ "emad-00000000000000ff", PAGE, 0600, F_SEAL_SHRINK, 0, false, false, false, "its size is not sealed (seals 0x2" },

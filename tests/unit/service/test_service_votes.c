@@ -446,7 +446,7 @@ START_TEST(the_version_before_the_newest_stays_until_the_next_is_published)
 		if (step > 2)
 			ck_assert_int_eq((steps_kept() & UINT64_C(3) << (step - 2)) == UINT64_C(3) << (step - 2), CASES[_i].stays);
 		if (step == 3 && !CASES[_i].stays)
-			ck_assert_ptr_nonnull(strstr(host.event, "the nodes may have no step in common"));
+			ck_assert_ptr_nonnull(strstr(host.event, "the nodes may have no common step"));
 		ck_assert_uint_eq(newest_step(), step - 1);
 		agree(step);
 		fake_host_gone(&host, 50); /* who has read it */

@@ -205,7 +205,7 @@ def _placement(source: ModuleSource, options: Options, setup: Setup, connector: 
 def _split(source: WeightSource, setup: Setup) -> Split | None:
     split = split_of(source.model) if isinstance(source, ModuleSource) else split_of(None, source.places)
     if split is not None and setup.is_callback:
-        raise refusal(split.names[0], "the callback's checkpoints would have only the shard of rank 0")
+        raise refusal(split.names[0], "the callback's checkpoints would contain only the shard of rank 0")
     return split
 
 

@@ -190,7 +190,10 @@ def loaded_by(
         if name in unconverted:
             loaded[name] = unconverted[name]
         elif type(value) is type(own[name]) is torch.Tensor and not (gaps := value.isnan()).all():
-            text = f"the model loads only a part of '{name}' from the state, so the rest has the model's values"
+            text = (
+                f"the model's load_state_dict() loads only a part of '{name}', so the rest of its EMA is taken from "
+                "the model"
+            )
             warn(text, ResumeWarning)
             loaded[name] = torch.where(gaps, to_cpu(own[name], value.dtype), value)
     return loaded

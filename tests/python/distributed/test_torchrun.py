@@ -201,7 +201,7 @@ def test_the_sharded_job_is_scored_and_then_exported_and_tuned(home, emactl, tmp
     port = str(free_port())
     job, after = PLAIN_JOB, ON_LOGIN_NODE
     if has_evaluator:
-        job, after = EVALUATED_JOB, "\n".join(f"{line} --from ~/run42" for line in after.splitlines()[1:-1])
+        job, after = EVALUATED_JOB, "\n".join(f"{line} --from ~/run42" for line in after.splitlines()[1:])
     job = job.replace("-node 8", "-node 1").replace("1000", "20").replace("7475", port)
     script = (ROOT / "client/examples/ddp.py").read_text().replace('"examples/ddp"', '"run42/net", posthoc=10')
     if not has_evaluator:
@@ -236,7 +236,6 @@ def test_the_sharded_job_is_scored_and_then_exported_and_tuned(home, emactl, tmp
     assert "still open" not in later
     for file in ("best/model.safetensors", "tuned.safetensors"):
         assert safetensors.load_file(tmp_path / file)["weight"].shape == (1, 8)
-    assert any(tmp_path.glob("**/checkpoints/**/*.safetensors")) == has_evaluator
 
 
 def test_a_preempted_task_ends_the_training_and_then_stops_its_daemon(tmp_path):

@@ -139,7 +139,8 @@ class CallbackBench(Bench):
             "name": name,
             "url": self.url,
             "timeout": WAIT_SECONDS,
-            "schedule": "yolo:decay=0.9,tau=5",
+            "decay": 0.9,
+            "tau": 5,
             "every": case.every,
         }
         options["profiles"] = SLOW if case.profiles == 2 else {}

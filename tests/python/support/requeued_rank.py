@@ -1,6 +1,7 @@
 """One rank of one launch of a job that is preempted and requeued. requeued_job.py starts it."""
 
 import contextlib
+import gc
 import logging
 import os
 import signal
@@ -20,8 +21,9 @@ from torch import nn
 with contextlib.suppress(ImportError):  # imported here once, and not by each rank
     import torch._dynamo
     import torch.distributed.checkpoint as dcp
+    import torch.distributed.checkpoint._fsspec_filesystem
     from torch.distributed.fsdp import fully_shard
-    from torch.distributed.tensor import distribute_tensor, init_device_mesh
+    from torch.distributed.tensor import init_device_mesh
 
 NAME = "run/net"
 
@@ -47,25 +49,27 @@ class Launch:
 
 
 class Net(nn.Module):
-    """The rows divide unevenly, and most ranks have no row of the token and of the head."""
+    """The rows divide unevenly, and only one rank has a row of the token."""
 
     def __init__(self):
         super().__init__()
         self.token = nn.Parameter(torch.zeros(1, 1, 12))
-        self.up, self.down, self.head = nn.Linear(12, 19), nn.Linear(19, 13), nn.Linear(13, 1)
+        self.up, self.down = nn.Linear(12, 19, bias=False), nn.Linear(12, 19, bias=False)
 
 
+@torch.no_grad()
 def set_weights(net, launch, step):
     """Stands for an optimizer step whose result does not depend on the sharding."""
 
     def noise(shape, *seed):
         return torch.randn(shape, generator=torch.Generator().manual_seed(zlib.crc32(repr(seed).encode())))
 
-    for name, weight in net.state_dict().items():
+    for name, weight in net.named_parameters():
         values = noise(weight.shape, name, launch.experiment)
         values += noise(weight.shape, name, step, launch.data.get(step, 0)) / 10
         if hasattr(weight, "placements"):
-            values = distribute_tensor(values, weight.device_mesh, weight.placements, src_data_rank=None).to_local()
+            rows = -(-len(values) // weight.device_mesh.shape[-1])
+            values = values[rows * weight.device_mesh.get_coordinate()[-1] :][:rows]
         local(weight).copy_(values)
 
 
@@ -159,6 +163,7 @@ def train_several(launch, node, report):
 
 def run(pipe, launch, rank, environment, directory):
     """Sends what the rank has seen, and then waits to be killed."""
+    gc.freeze()  # A collection would copy all pages that this process shares with the one that it was forked from.
     os.environ.clear()
     os.environ.update(environment)
     os.chdir(directory)

@@ -706,8 +706,8 @@ class Client(Connection):
             step: The step of a snapshot; None: the newest.
             dtype: Of the floating-point tensors, such as torch.bfloat16; None: as in the snapshots.
             files: Pass evaluate the Path of a safetensors file instead of a state_dict. This needs no PyTorch.
-            snapshots: Their directory, a state directory, or the parent of those of all nodes, if you have named one for
-                each. None: ask the daemon, whose disk this process must be able to read.
+            snapshots: Their directory, a state directory, or the parent of those of all nodes, if you have named one
+                for each. None: ask the daemon, whose disk this process must be able to read.
             directory: Where one candidate at a time and the results so far are kept.
             restart: Ignore the results of an interrupted search.
 
@@ -780,7 +780,7 @@ class Client(Connection):
 
         Raises:
             NoModelError, NoVersionError: There is no such model or version. The message says which versions there are.
-            ManifestError: The checkpoint has other tensors, or the run has shards in other nodes' directories.
+            ManifestError: The checkpoint has other tensors, or the run has shards on other nodes.
             VersionError: The daemon is too old to choose a run.
             BusyError: With aside or run, the model has a trainer.
             SystemCallError: With errno EACCES, the client has neither the admin permission, nor the push permission and the model's

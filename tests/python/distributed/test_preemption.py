@@ -155,7 +155,8 @@ def test_the_parallelism_changes(tmp_path, options):
         Launch("ab", 0, 16, saves=[12], scores={8: 2, 16: 1}, is_killed=True),
         Launch("ab", 12, 24, ranks_per_node=2, saves=[24], scores={20: 3}, data=OTHER_DATA, has_optimizer=False),
         Launch("b", 24, 32, "none", saves=[32], scores={28: 4}, data=OTHER_DATA),
-        Launch("ab", 32, 40, data=OTHER_DATA),
+        Launch("b", 32, 40, ranks_per_node=2, saves=[40], data=OTHER_DATA),
+        Launch("ab", 40, 48, data=OTHER_DATA),
     ]
     play(tmp_path, "local", [replace(one, options=options) for one in launches])
 

@@ -265,7 +265,7 @@ class Session:
         """
         with self.locking_name():
             self._close_trainer()
-            first_step, preferred = self._first_step(), self._in_stored_form()
+            first_step, preferred = self._first_step(), self.in_stored_form()
             specification, mine, refusal = self.topology.together(
                 lambda: self._join(resume, updates, first_step, preferred), "register its shard of the model"
             )
@@ -273,6 +273,8 @@ class Session:
         mismatch, text = max(per_rank, key=lambda one: _WORST_LAST.index(one[0]))
         if mismatch in ("layout", "tensors"):
             self._close_trainer()
+            if mismatch == "layout":  # The run may yet be converted, and must then keep its lineage.
+                self.mark = self.topology.together(self.stored_mark, "read its shard of the EMA")[0] or self.mark
             self.commit(specification=specification, mismatch=mismatch, refusal=refusal or ManifestError(text))
         else:
             self.commit(specification=specification, mismatch=mismatch, refusal=refusal)
@@ -468,7 +470,7 @@ class Session:
         with contextlib.suppress(NoProfileError):
             trainer.seed(profile, values, updates=seed.updates, step=step, calls=seed.calls, dtype=dtype)
 
-    def _in_stored_form(self) -> str:
+    def in_stored_form(self) -> str:
         """Returns the script's schedule in the form in which the stored run rounds. All ranks must call it."""
         schedule, stored = self.record.schedule, ""
         if schedule.unfused is None:

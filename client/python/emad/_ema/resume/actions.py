@@ -188,7 +188,7 @@ class Actions:
         elif found.has_other_tensors and session.options.resume != "adapt":
             session.commit(mismatch="tensors", refusal=ManifestError(f"'{session.name}': {OTHER_TENSORS}"))
         else:
-            session.commit(mismatch="layout")
+            session.commit(mismatch="layout", specification=session.in_stored_form())
         is_unregistered = session.record.mismatch in ("layout", "tensors")
         if plan is None and is_unregistered and is_shard(session.show() or {}):
             session.commit(mismatch="layout")

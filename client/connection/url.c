@@ -12,7 +12,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-/* "node7:7474", "[::1]:7474": a socket's path has slashes, or ends otherwise. */
+/* "node7:7475", "[::1]:7475": a socket's path has slashes, or ends otherwise. */
 static bool is_address(const char *text)
 {
 	const char *colon = strrchr(text, ':');

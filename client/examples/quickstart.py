@@ -5,7 +5,7 @@ import torch
 
 model = torch.nn.Linear(8, 1)
 opt = torch.optim.SGD(model.parameters(), lr=0.05)
-ema = emad.torch.ModelEMA(model, decay=0.99, tau=20, optimizer=opt, name="run42/net")
+ema = emad.torch.ModelEMA(model, decay=0.99, tau=100, optimizer=opt, name="run42/net")
 for _ in range(1000):
     opt.zero_grad()
     (model(torch.randn(4, 8)) - torch.randn(4, 1)).square().mean().backward()

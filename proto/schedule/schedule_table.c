@@ -174,20 +174,21 @@ static const struct schedule_kind KINDS[] = {
 	.form = FORM_FUSED, .float_buffer = ENTRY_AVERAGE, .integer = ENTRY_FREEZE, .at = ema_pytorch_karras_at,
 	EACH(KARRAS_EVERY, 1), STARTS_AS_COPY, BUFFERS_FIXED, SCALES_NOT(SAME_SHARE),
 	KEYS([KARRAS_SIGMA] = NUMBER("sigma", "sigma_rel", .05, STD_MIN, STD_MAX, NONE,
-	                             "relative width of the EMA"),
+	                             "the EMA's length: its standard deviation as a fraction of the run"),
 	     [KARRAS_EVERY] = WHOLE("every", "update_every", 100, 1, NONE, "calls between two EMA updates"),
 	     [KARRAS_GAMMA] = ALTERNATIVE("gamma", NULL, 0, 1e6, NONE, "the exponent itself, instead of sigma")),
 },
 {
 	.name = "power",
-	.text = "A power-function average: at any time it covers the same share of the run, whose width is "
-	        "`std`. From stored snapshots of two or more of them an average of any other width can be put "
+	.text = "A power-function average: at any time it covers the same share of the run, set by "
+	        "`std`. From stored snapshots of two or more of them an average of any other length can be put "
 	        "together afterwards.",
 	.source = "EDM2, training/phema.py, PowerFunctionEMA",
 	.formula = "t the step, dt since the previous call; n = 1: COPY; LERP (1-dt/t)^(gamma+1), gamma from std",
 	.form = FORM_FUSED, .float_buffer = ENTRY_COPY, .integer = ENTRY_COPY, .uses_step = true, .at = power_at,
 	.spans_steps = true, STARTS_AS_COPY, BUFFERS_FIXED, SCALES,
-	KEYS([POWER_STD] = NUMBER("std", "sigma_rel", .05, STD_MIN, STD_MAX, NONE, "relative width of the EMA"),
+	KEYS([POWER_STD] = NUMBER("std", "sigma_rel", .05, STD_MIN, STD_MAX, NONE,
+	                          "the EMA's length: its standard deviation as a fraction of the run"),
 	     [POWER_GAMMA] = ALTERNATIVE("gamma", "exp", 0, 1e6, NONE, "the exponent itself, instead of std")),
 },
 {

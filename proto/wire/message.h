@@ -61,8 +61,8 @@ struct text_list {
 	X(LIST, profiles, "profile specifications, name=schedule;rules")                                              \
 	X(TEXT, attributes, "JSON object of plain model attributes")                                                  \
 	X(BOOL, dry_run, "only say what would happen")                                                                \
-	X(BOOL, keep, "whether the checkpoint is to stay; of a reader: no version that may be undone; of `undo_hold`: "  \
-	  "note what the name is; of `name_lock`: take the lock, or else end it")                                     \
+	X(BOOL, keep, "whether the checkpoint is permanent; in `view` and `lease`: wait while a load can be undone; " \
+	  "in `undo_hold`: record the runs of the name; in `name_lock`: true locks, false unlocks")                   \
 	X(BOOL, before_change, "of the version from before the latest change of tensors, ranks or profiles alone")      \
 	X(BOOL, chunked, "the snapshot came by `chunk`: take it only when every byte of it is there")                 \
 	X(U64, offset, "first byte, in the snapshot or in the image")                                                 \

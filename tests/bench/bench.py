@@ -149,9 +149,9 @@ def markdown(kept: dict, before: str) -> str:
         measured = [row for row in rows if row.group == group]
         section = [line(row) for row in measured] or standing.get(title, [])
         lines += [f"| **{title}** | | | | |", *section] if section else []
-        notes += [f"{row.row}: {row.note}." for row in measured if row.note]
+        notes += [f"- {row.row}: {row.note}." for row in measured if row.note]
         if not measured:
-            names = tuple(text.split(" | ")[0].removeprefix("| ") + ": " for text in section)
+            names = tuple("- " + text.split(" | ")[0].removeprefix("| ") + ": " for text in section)
             notes += [text for text in before.splitlines() if names and text.startswith(names)]
     return "\n".join([textwrap.fill(about, 120), "", *lines, "", *notes]).rstrip() + "\n"
 

@@ -82,11 +82,11 @@ def rows(quick: bool) -> list[Row]:
                 beside.append(trainings.push())
     name = f"push until applied, {USER_COUNT} users beside a greedy one"
     found = [
-        compared("shared", f"{name}, {what}", "ms", [figure(times) for times in beside], "without him",
+        compared("shared", f"{name}, {what}", "ms", [figure(times) for times in beside], "without it",
                  [figure(times) for times in alone])
         for what, figure in (("median", statistics.median), ("worst", max))
     ]  # fmt: skip
     found[
         -1
-    ].note = "he also reads everybody's averages, and a reader may hold an update back for lease-min, 100 ms here"
+    ].note = "the greedy user also reads all EMAs, and a reader may hold an update back for lease-min, 100 ms here"
     return found

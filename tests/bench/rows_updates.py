@@ -114,7 +114,7 @@ def visible(quick: bool) -> List[Row]:
             model.trainer.flush()
             updates.append((daemon.counters()["apply_us"] - before) / 1e3)
         model.close()
-    name = f"doorbell to open view, {count / 1e6:.0f} M parameters"
+    name = f"push request to open view, {count / 1e6:.0f} M parameters"
     return [compared("visible", name, "ms", waits, "update alone", updates, Goal(most=1.2))]
 
 

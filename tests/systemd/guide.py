@@ -62,9 +62,8 @@ def the_guide_begins_with_a_running_and_enabled_service(host):
     def without_figures(text):
         return re.sub(r"[\d.]+( [mu]?s\b)?", "N", text)
 
-    said = host.run(
-        "sh", "-ec", "USER=alice\n" + in_checkout(host, typed("systemd/README.md", "## Start the service"))
-    ).stdout
+    commands = typed("README.md", "## Run it as a service") + typed("systemd/README.md", "## Start the service")
+    said = host.run("sh", "-ec", "USER=alice\n" + in_checkout(host, commands)).stdout
     with open(f"{machine.ROOT}/systemd/README.md") as page:
         shown = re.search(r"print:\n\n```\n(.*?)```", page.read(), re.S)[1]
     assert without_figures(said).endswith(without_figures(shown)), said

@@ -33,7 +33,7 @@ static const struct command_option EXPLAIN_OPTIONS[] = {
 	[EXPLAIN_EVERY] = {"every", 'e', "K", "print only every K-th call, from the first (default: 1)"},
 	[EXPLAIN_SCALE_BATCH] = {"scale-batch", 'b', "K", "rewrite it for a batch K times as large"},
 	[EXPLAIN_PLOT] = {"plot", 'p', NULL, "draw its decay and what the EMA is made of, in place of calls"},
-	[EXPLAIN_LIST] = {"list", 'l', NULL, "list all schedules instead"},
+	[EXPLAIN_LIST] = {"list", 'l', NULL, "list all schedules instead; raw means constant:decay=0"},
 	[EXPLAIN_REFERENCE] = {"reference", 'r', NULL, "print the page on all schedules instead (Markdown)"},
 	{0},
 };
@@ -270,7 +270,7 @@ static void columns_explain(const struct emactl *emactl, const struct columns *c
 		return;
 	puts("\nACTION   copy: the EMA becomes the pushed value; lerp: they are blended; noop: the EMA stays\n"
 	     "DECAY    the weight of the old EMA in that call\n"
-	     "HORIZON  over about how many calls this decay averages: 1/(1-decay)");
+	     "HORIZON  the length of the EMA at this decay, in calls: 1/(1-decay)");
 	if (columns->has_kept)
 		puts("KEPT     the share that the EMA from before the first of these calls still has: the product of all decays");
 }
@@ -437,7 +437,7 @@ const struct command COMMAND_EXPLAIN = {
 		"100,000, or those that you ask for.\n"
 		"  ACTION   copy (the EMA becomes the pushed value), lerp (blend), noop (the EMA stays)\n"
 		"  DECAY    the weight of the old EMA: 0 for copy, 1 for noop\n"
-		"  HORIZON  1/(1-decay): over about how many calls this decay averages\n"
+		"  HORIZON  1/(1-decay): the length of the EMA at this decay, in calls\n"
 		"  KEPT     with --calls, --start or --every: the product of all decays, which is the share that the EMA\n"
 		"           from before the first printed call still has\n"
 		"\nWrite a schedule as NAME or NAME:KEY=VALUE,KEY=VALUE. A profile is a name, a schedule, and rules for\n"

@@ -103,7 +103,7 @@ const struct command COMMAND_PROFILE = {
 		"interpret ';' and '*'.\n"
 		"\nPrints for each profile which tensors it averages, copies, freezes and drops, and by which rules.\n"
 		"\nJSON: one object: model, report.\n",
-	.examples = "  emactl profile set run42/net 'slow=yolo:decay=0.99999'\n"
+	.examples = "  emactl profile set run42/net 'slow=yolo:decay=0.99995'\n"
 		    "  emactl profile set run42/net 'ema=yolo;copy=*.running_*;average@0.99=lora_*;drop=head.*'\n"
 		    "  emactl profile remove run42/net slow\n",
 	.exits = "  0   done: the model averages by these profiles now\n"

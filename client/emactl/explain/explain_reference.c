@@ -33,7 +33,7 @@ static const char INTRODUCTION[] =
 	"Otherwise: `constant` when you know over how many calls you want to average; `yolo` or\n"
 	"`timm:warmup=1` when the first weights are bad and should be forgotten soon; `power` when you do not\n"
 	"know how long the EMA should be, because two of them can be recombined into any length\n"
-	"afterwards; `swa` for the plain mean.\n\n";
+	"afterwards; `swa` for the plain mean. `raw` means `constant:decay=0`: the latest weights.\n\n";
 
 static const char RULES[] =
 	"## Rules\n\n"
@@ -69,7 +69,7 @@ static const char GAPS[] =
 
 static const char WEIGHTS[] =
 	"## Weights\n\n"
-	"A push may have a weight `w`, such as the tokens of its batch or the square of the learning rate. It\n"
+	"A push may have a weight `w`, such as its batch's tokens divided by their usual number. It\n"
 	"then counts like `w` calls, which need not be a whole number:\n\n"
 	"| schedule | what it does |\n"
 	"|---|---|\n"
@@ -195,8 +195,8 @@ static void buffers_write(const struct schedule_kind *kind)
 	if (kind->integer != kind->float_buffer)
 		printf("; integers and bools: %s", explain_entry(kind->integer));
 	if (kind->buffers_key >= 0)
-		printf("; with `%s=1`: %s and %s", kind->keys[kind->buffers_key].name, explain_entry(ENTRY_AVERAGE),
-		       explain_entry(kind->integer_with_buffers));
+		printf(". With `%s=1`, buffers are %s, and integers and bools %s", kind->keys[kind->buffers_key].name,
+		       explain_entry(ENTRY_AVERAGE), explain_entry(kind->integer_with_buffers));
 	printf(".\n");
 }
 

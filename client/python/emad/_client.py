@@ -803,7 +803,7 @@ class Client(Connection):
 
         Args:
             model: The model's name.
-            profiles: {"slow": "yolo:decay=0.99999;drop=head.*"}, or a list of "name=schedule;rules".
+            profiles: {"slow": "yolo:decay=0.99995;drop=head.*"}, or a list of "name=schedule;rules".
             timeout: Seconds to wait. By default the client's.
 
         Returns:

@@ -107,7 +107,7 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # mypy does not see t
         tau: The length of the warm-up in updates, by default 2000. A new run has ``ModelEMA``'s schedule with
             ``form=fused``, so tensors that never change stay exact. A resumed run keeps its form.
         schedule: A schedule to use instead of ``decay`` and ``tau``, such as ``"constant:decay=0.999,begin=1000"``.
-        profiles: Further EMAs of the same weights, such as ``{"slow": "yolo:decay=0.99999"}``.
+        profiles: Further EMAs of the same weights, such as ``{"slow": "yolo:decay=0.99995"}``.
         every: Copy the weights at every k-th update only.
         precision: The precision of the EMA. By default the EMA of 16-bit weights is kept in float32.
         resume: Overrides the decision whether the run under this name is resumed.

@@ -154,7 +154,7 @@ const struct config_key config_keys[] = {
 	{ "access", "admin-groups", CONFIG_GROUPS, AT(access.groups[ACCESS_ADMIN]), "", 0, 0, NULL, true,
 	  "Groups that may administer." },
 	{ "network", "listen", CONFIG_URLS, AT(listen), "", 0, 0, NULL, false,
-	  "Addresses for trainers and readers on other nodes, such as tcp://10.0.0.5:7474, separated by spaces. Without "
+	  "Addresses for trainers and readers on other nodes, such as tcp://10.0.0.5:7475, separated by spaces. Without "
 	  "token-file= only loopback addresses are allowed: 127.0.0.1 and [::1]." },
 	{ "network", "tls-certificate", CONFIG_FILE, AT(tls_certificate), "", 0, 0, NULL, true,
 	  "For tls+tcp:// addresses: the daemon's certificate and its intermediate certificates, in PEM format. This, the "

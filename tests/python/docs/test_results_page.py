@@ -35,4 +35,4 @@ def test_groups_that_were_not_measured_stay_on_the_page():
     after = bench.markdown({"machine": machine, "rows": [vars(Row("http", "download", "GB/s", 4))]}, before)
     assert after == before.replace("| download | 3 GB/s |", "| download | 4 GB/s |")
     assert "| open: worst | 2 ms |" in after
-    assert after.endswith("open: worst: of 200.\n")
+    assert after.endswith("\n- open: worst: of 200.\n")

@@ -165,8 +165,8 @@ class ModelEMA(ModuleAverage):
             model: The model, with or without its wrappers.
             loss: The training loss. With ``guards="loss_max=10"``, for example, a loss above 10 skips the update.
             metadata: JSON values to store with this version.
-            weight: How many updates this call counts as, such as the number of tokens in the batch. It must be the same
-                on all ranks.
+            weight: How many updates this call counts as. With a decay it should be about 1, so divide a batch's
+                tokens by their usual number. It must be the same on all ranks.
 
         Raises:
             emad.ManifestError: The model no longer has the EMA's tensors.

@@ -43,7 +43,7 @@ class Options:
         profile: The name of this EMA among several of the same model.
         schedule: A schedule to use instead of the class's own, such as ``"constant:decay=0.999"``. ``emactl explain``
             lists them.
-        profiles: Additional EMAs of the same weights, such as ``{"slow": "yolo:decay=0.99999"}``.
+        profiles: Additional EMAs of the same weights, such as ``{"slow": "yolo:decay=0.99995"}``.
         precision: ``"model"`` rounds every operation to the weights' dtype, as the EMA classes that emad replaces
             do. By default the EMA of bfloat16 and float16 weights is kept in float32. ``"f64"`` is for decays very
             close to 1.

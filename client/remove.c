@@ -1,6 +1,7 @@
 /*
- * Removes a name: at the client's daemon, and in a shared state directory also the other nodes' shards and copies
- * (spread_run.h). A daemon of each node's directory deletes the files there, so claims and marked checkpoints count.
+ * Removes a name from the client's daemon. In a shared state directory it also removes the other nodes' shards and
+ * copies (spread_run.h). It asks a daemon of each node's directory to delete the files, so that the usual rules for
+ * claims and marked checkpoints apply.
  */
 #include "client/connection/error.h"
 #include "client/connection/own_daemon.h"
@@ -19,8 +20,8 @@ struct removal {
 	int timeout_ms;
 	struct shared_home home;
 	char *list;           /* owned; the daemon's models before the removal; NULL: the name has no copies */
-	bool has_removed;     /* anything */
-	uint64_t freed_bytes; /* of memory */
+	bool has_removed;     /* At least one daemon has removed something. */
+	uint64_t freed_bytes; /* the memory that the daemons have freed */
 	struct reason reason;
 };
 
@@ -44,7 +45,7 @@ static int name_remove(struct removal *removal, struct emad_client *client, cons
 	return 0;
 }
 
-/* Only the whole list shows other daemons' claims. */
+/* Requests the list of all models, because a request for one name does not show other daemons' claims. */
 static int list_ask(struct removal *removal, struct emad_client *client, char **ret_list)
 {
 	const int code = emad_list_json(client, removal->timeout_ms, ret_list);
@@ -52,6 +53,7 @@ static int list_ask(struct removal *removal, struct emad_client *client, char **
 	return code ? reason_set(&removal->reason, code, "%s", emad_error()) : 0;
 }
 
+/* Returns STATUS_EBUSY if a job on this or another host is using the name. */
 static int idle_check(struct removal *removal, struct emad_client *client, const char *name)
 {
 	const bool is_listed = client == removal->client && removal->list;
@@ -82,7 +84,9 @@ static int node_visit(struct removal *removal, uint32_t node, removal_step *step
 		return reason_set(&removal->reason, code, "%s", emad_error());
 	code = step(removal, client, removal->model);
 	emad_client_close(client);
-	/* Otherwise a login node would end up with a daemon for each node of the job. */
+	/*
+	 * Stop a daemon that was started only for this call, or a login node would keep one for each node of the job.
+	 */
 	if (!was_running)
 		(void)daemon_leave_node(node, removal->timeout_ms);
 	return code;
@@ -97,7 +101,7 @@ static bool has_files(const char *directory, const char *model)
 	return usage.bytes > 0;
 }
 
-/* Applies a step to the name's copies, and to the name in the nodes' directories for which `is_wanted` holds. */
+/* Calls `step` for each DDP copy of the name, and for the name in each node's directory that `is_wanted` accepts. */
 static int others_visit(struct removal *removal, bool (*is_wanted)(const char *, const char *), removal_step *step)
 {
 	struct json_slice rows = json_slice_member(json_slice_of(removal->list), "models"), row;
@@ -119,7 +123,7 @@ static int others_visit(struct removal *removal, bool (*is_wanted)(const char *,
 	return code == STATUS_ENOMODEL ? 0 : code;
 }
 
-/* Nothing is deleted while any node trains the run, the first one included. */
+/* Removes the other nodes' shards and copies. If any node still trains the run, it deletes nothing and fails. */
 static int others_remove(struct removal *removal)
 {
 	const struct shared_home *home = &removal->home;
@@ -148,7 +152,7 @@ int emad_remove(struct emad_client *client, const char *model, int timeout_ms, u
 		code = client_model_check(model, &removal.reason);
 	if (code == 0)
 		code = spread_home_init(&removal.home, client);
-	/* The name itself goes last, so that the run is still listed if the removal is interrupted. */
+	/* Remove the name itself last, so that the run is still listed if the removal is interrupted. */
 	if (code == 0 && removal.home.path)
 		code = others_remove(&removal);
 	if (code == 0)

@@ -1,5 +1,5 @@
 /*
- * The reports about one run that can also be made from state directories, or from the daemons of several nodes.
+ * Implements emad_show_json and emad_scores_json for one daemon, a list of daemons, or state directories.
  */
 #include "client/connection/error.h"
 #include "client/connection/nodes.h"
@@ -16,7 +16,7 @@
 struct reports {
 	const char *model;
 	int timeout_ms;
-	char **texts; /* owned, as is each; one for each daemon */
+	char **texts; /* owned, with its strings; the answer of each daemon */
 };
 
 static int scores_ask(struct emad_client *client, const char *model, int timeout_ms, char **ret_json,

@@ -1,5 +1,5 @@
 /*
- * See spread_run.h.
+ * Compares the daemon's current run with what the other nodes have stored under its name. See spread_run.h.
  */
 #include "client/spread_run.h"
 
@@ -55,7 +55,10 @@ bool spread_view_is_shard(struct emad_view *view)
 	return is_shard(attributes_of(view));
 }
 
-/* The last step that a version shares with a checkpoint. ANY_STEP: they are of one launch. NO_STEP: there is none. */
+/*
+ * Returns the last step that a version and a checkpoint have in common, ANY_STEP if they are of the same launch, or
+ * NO_STEP if they share none.
+ */
 static uint64_t shared_step(struct json_slice attributes, const struct stored_checkpoint *checkpoint)
 {
 	struct lineage lineage;
@@ -67,7 +70,7 @@ static uint64_t shared_step(struct json_slice attributes, const struct stored_ch
 
 /* ---- finding the run --------------------------------------------------------------------------------------------- */
 
-/* Sets *ret_json to the result of `show` if the run is in memory. For any other run, that request would load it. */
+/* Sets *ret_json to the result of `show`, but only if the run is in memory, because `show` would otherwise load it. */
 static int live_show(struct emad_client *client, const char *model, int timeout_ms, char **ret_json,
 		     struct reason *reason)
 {
@@ -81,7 +84,11 @@ static int live_show(struct emad_client *client, const char *model, int timeout_
 	return code == STATUS_ENOMODEL ? 0 : code;
 }
 
-/* is_damaged: the nodes have no roles. Readers are then sent to the directories, so that they report the damage. */
+/*
+ * Describes a run from its files and from `shown`, the daemon's report, which may be NULL. If `is_damaged` is set, the
+ * nodes' roles are unknown. The run then counts as joinable, so that readers open the directories and report the
+ * damage.
+ */
 static struct spread spread_of(const struct stored_run *run, bool is_damaged, const char *shown)
 {
 	const struct json_slice attributes = json_slice_member(json_slice_of(shown), "attributes");
@@ -101,7 +108,7 @@ static struct spread spread_of(const struct stored_run *run, bool is_damaged, co
 		spread.is_sharded = first->head->mark.node_count > 1;
 		spread.is_joinable = (has_others || spread.is_sharded) && (is_damaged || first->role != ROLE_UNRELATED);
 	}
-	/* A new run has the name before it has replaced the previous run's files. */
+	/* The daemon's report takes precedence, because the files may still be those of the previous run. */
 	if (shown) {
 		spread.is_sharded = is_shard(attributes);
 		spread.is_joinable = spread.is_joinable && shared_step(attributes, first->head) != NO_STEP;
@@ -176,7 +183,10 @@ int emad_run_directory(struct emad_client *client, const char *model, int timeou
 
 /* ---- rollback ---------------------------------------------------------------------------------------------------- */
 
-/* Opens an archived run without its tensors. run: an id, or "" for the newest. NULL: the rollback will fail, too. */
+/*
+ * Opens a view without tensors of the archived run with the id `run`, or of the newest if that is "". Returns NULL on
+ * failure, which the rollback itself will then report.
+ */
 static struct emad_view *archived_open(struct emad_client *client, const char *model, const char *run, int timeout_ms)
 {
 	static const char *const none[1];
@@ -197,7 +207,10 @@ static struct emad_view *archived_open(struct emad_client *client, const char *m
 	return view;
 }
 
-/* Whether an archived run is a shard whose launch is no longer current on node 1, which every sharded launch has. */
+/*
+ * Returns whether restoring an archived run would bring back one shard without the others. It checks whether the
+ * shard's launch is still current on node 1, because every sharded job has that node.
+ */
 static bool is_lone_shard(struct emad_client *client, const struct shared_home *home, const char *model,
 			  const char *run, int timeout_ms)
 {

@@ -1,5 +1,5 @@
 /*
- * See node_daemon.h.
+ * Starts the daemon of a node's subdirectory, and lets the job's other clients find it. See node_daemon.h.
  */
 #include "client/connection/node_daemon.h"
 
@@ -67,8 +67,7 @@ static int directories_make(char **ret_state_dir, char **ret_runtime_dir, struct
 	struct own_daemon own;
 	int fd = -1, code = own_daemon_find(&own, reason);
 
-	/* mkdir(2) also ends an NFS client's cached belief that a directory, which another node has made, is missing.
-	 */
+	/* Another node may have just created the directory. mkdir(2) makes an NFS client forget that it was missing. */
 	if (code == 0)
 		code = state_directory_make(&own, reason);
 	if (code == 0)

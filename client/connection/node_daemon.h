@@ -12,7 +12,7 @@
 /* Finds the daemon of a node's directory on this host, and starts it if necessary. Fails as daemon_start does. */
 int node_daemon_start(uint32_t node, struct own_daemon *ret_own, struct reason *reason);
 
-/* The highest node for which this process has called node_daemon_start, or 0. */
+/* Returns the highest node number that this process has passed to node_daemon_start, or 0. */
 uint32_t node_daemon_last(void);
 
 /*
@@ -21,5 +21,5 @@ uint32_t node_daemon_last(void);
  */
 void node_daemon_link(const char *node_runtime_dir);
 
-/* Reads that link. Its daemon may have exited. Returns false if there is no link. */
+/* Reads the link that node_daemon_link has left, whose daemon may have exited. Returns false if there is no link. */
 bool node_daemon_follow(const char *runtime_dir, char ret_dir[RUNTIME_DIR_BYTES]);

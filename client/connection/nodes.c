@@ -1,5 +1,5 @@
 /*
- * See nodes.h.
+ * Sends a request to the daemons of several nodes in parallel, with a thread for each. See nodes.h.
  */
 #include "client/connection/nodes.h"
 

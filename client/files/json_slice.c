@@ -1,5 +1,5 @@
 /*
- * Slices of JSON, cut by the pull parser that also reads safetensors headers. See json_slice.h.
+ * Finds the bounds of JSON values with the pull parser that also reads safetensors headers. See json_slice.h.
  */
 #include "client/files/json_slice.h"
 

@@ -1,5 +1,5 @@
 /*
- * See text_stream.h.
+ * Wraps open_memstream(3). See text_stream.h.
  */
 #include "client/files/text_stream.h"
 

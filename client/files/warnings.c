@@ -1,5 +1,5 @@
 /*
- * See warnings.h.
+ * Appends warnings to a buffer of fixed size, so that adding one cannot fail. See warnings.h.
  */
 #include "client/files/warnings.h"
 
@@ -21,7 +21,7 @@ void warnings_add(struct warnings *warnings, const char *format, ...)
 	va_start(arguments, format);
 	(void)vsnprintf(text, sizeof(text), format, arguments);
 	va_end(arguments);
-	/* Paths need not be UTF-8, and a reason always is. */
+	/* A path may contain invalid UTF-8. reason_set makes the text valid. */
 	reason_set(&line, 0, "%s", text);
 	used = strlen(warnings->text);
 	if (strstr(warnings->text, line.text) || used + 1 + strlen(line.text) >= sizeof(warnings->text))

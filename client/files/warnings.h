@@ -1,14 +1,14 @@
 /*
- * Warnings about a result, for the caller to show: the library does not log.
+ * Collects warnings about a result for the caller to show, because the library does not log.
  */
 #pragma once
 
 struct warnings {
-	char text[2048]; /* one on each line, without a newline at the end */
+	char text[2048]; /* Each line is one warning. The last has no newline. */
 };
 
-/* Leaves out a warning that is there already, or for which there is no room. warnings may be NULL. */
+/* Adds a warning, unless it is already there or does not fit. Does nothing if `warnings` is NULL. */
 void warnings_add(struct warnings *warnings, const char *format, ...) __attribute__((format(printf, 2, 3)));
 
-/* Adds each line of a text. */
+/* Adds each line of `lines` as a warning. */
 void warnings_add_all(struct warnings *warnings, const char *lines);

@@ -1,5 +1,5 @@
 /*
- * See box.h.
+ * Parses the names of boxes, and checks that boxes cover a tensor by subtracting them from it. See box.h.
  */
 #include "client/join/box.h"
 
@@ -11,7 +11,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-/* A grid of boxes takes a few regions for each. Only a damaged header needs more than this. */
+/* Limits the work of boxes_cover. A regular grid needs a few regions per box, so only a damaged header reaches this. */
 enum { REGIONS_PER_BOX_MAX = 256 };
 
 /* Reads a number and the text that must follow it. */
@@ -32,7 +32,7 @@ static bool number_take(const char **at, const char *after, uint64_t *ret_number
 	return true;
 }
 
-/* at: the text after the opening bracket. */
+/* Parses the text after a name's opening bracket, such as "4:8,0:16 of 12,16]". Returns whether it is valid. */
 static bool ranges_parse(const char *at, uint32_t dimension_count, struct box *box, uint64_t *shape)
 {
 	uint64_t ends[DIMENSION_COUNT_MAX];
@@ -68,7 +68,7 @@ size_t box_parse(const struct safetensors_entry *entry, struct box *ret_box, uin
 
 /* ---- covering ---------------------------------------------------------------------------------------------------- */
 
-/* A part of the tensor that the boxes before `next` do not touch. */
+/* A region is a part of the tensor that none of the boxes before index `next` covers. */
 struct region {
 	struct box box;
 	size_t next;
@@ -106,7 +106,7 @@ static bool boxes_overlap(const struct box *one, const struct box *other, uint32
 	return true;
 }
 
-/* Pushes what a box leaves of a region: in each dimension a slab before it, and one after it. */
+/* Subtracts a box from a region, and pushes the rest: in each dimension, the slabs before and after the box. */
 static int region_subtract(struct regions *regions, struct region region, const struct box *box,
 			   uint32_t dimension_count)
 {

@@ -1,8 +1,8 @@
 /*
- * Plans a join: groups the shards' entries by their whole tensors, checks that each is complete, and lays them out.
+ * Plans a join: groups the shards' entries by the tensor that they belong to, checks that each tensor is complete, and
+ * assigns its offset in the joined file.
  *
- * The joined file has its tensors in the order of the shards' own. Reading it from its beginning to its end therefore
- * reads each shard in that direction, too.
+ * The joined file orders its tensors as the shards do, so reading it sequentially also reads each shard sequentially.
  */
 #include "client/join/join.h"
 
@@ -15,24 +15,24 @@
 #include <stdlib.h>
 #include <string.h>
 
-/* An entry of a shard that has bytes of its own. */
+/* A piece is an entry of a shard that has its own data, unlike an alias of tied weights. */
 struct piece {
 	const struct safetensors_entry *entry;
-	size_t name_bytes; /* of the whole tensor */
-	size_t sequence;   /* among the entries of all shards */
+	size_t name_bytes; /* the length of the entry's name without its box */
+	size_t sequence;   /* the position among the entries of all shards */
 	uint32_t shard;
 };
 
-/* The pieces of one tensor. */
+/* A group lists the pieces of one tensor. */
 struct group {
 	const struct piece *pieces;
 	size_t count;
 };
 
-/* The arrays are owned, and have room for the entries of all shards. */
+/* Holds the working state of join_create. It owns all its arrays except `shards`. */
 struct planner {
 	const struct shard *shards;
-	bool has_boxes; /* false: the model is whole, whatever its tensors are called */
+	bool has_boxes; /* This is false for an unsharded model, whose names may only look as if they had boxes. */
 	struct join *join;
 	struct piece *pieces;
 	struct group *groups;
@@ -48,7 +48,7 @@ static int names_compare(const char *one, size_t one_bytes, const char *other, s
 	return order ? order : (one_bytes > other_bytes) - (one_bytes < other_bytes);
 }
 
-/* Returns the bytes of the whole tensor's name. */
+/* Works like box_parse, but treats every entry of an unsharded model as a whole tensor. */
 static size_t entry_locate(const struct planner *planner, const struct safetensors_entry *entry, struct box *ret_box,
 			   uint64_t ret_shape[DIMENSION_COUNT_MAX])
 {
@@ -94,7 +94,10 @@ static void shard_add(struct planner *planner, uint32_t shard)
 	for (uint32_t i = 0; i < contents->entry_count; i++) {
 		const struct safetensors_entry *entry = &contents->entries[i];
 
-		/* Entries are sorted by offset, and the further names of tied weights follow them. */
+		/*
+		 * Entries are sorted by offset, with the aliases of tied weights last, so only an alias can point
+		 * backwards.
+		 */
 		if (entry->bytes > 0 && entry->offset < end) {
 			tie_add(planner, contents, entry);
 			continue;
@@ -125,7 +128,7 @@ static int piece_compare(const void *left, const void *right)
 	return order ? order : (a->sequence > b->sequence) - (a->sequence < b->sequence);
 }
 
-/* The order of image.h: wide dtypes come first, so that every tensor is aligned. */
+/* Orders tensors as image.h does: wide dtypes come first, so that every tensor is aligned. */
 static int group_compare(const void *left, const void *right)
 {
 	const struct piece *a = ((const struct group *)left)->pieces, *b = ((const struct group *)right)->pieces;
@@ -164,7 +167,10 @@ static void groups_make(struct planner *planner)
 	planner->tie_count = distinct_count;
 }
 
-/* A further name looks like a tensor of its own on a node whose box of it is empty. */
+/*
+ * Returns whether a group is only an alias of tied weights. On a node whose box is empty, an alias shares no bytes, so
+ * shard_add has taken it for a separate tensor.
+ */
 static bool is_further_name(const struct planner *planner, const struct group *group)
 {
 	const struct join_tie wanted = {.name = group->pieces->entry->name, .name_bytes = group->pieces->name_bytes};
@@ -241,7 +247,7 @@ static int boxes_add(struct planner *planner, const struct group *group, const s
 	return code;
 }
 
-/* Appends a tensor without boxes, and its row in the header. */
+/* Appends a tensor to the plan and to the header. The caller adds its boxes. */
 static int tensor_begin(struct planner *planner, const struct piece *first, const uint64_t *shape,
 			struct reason *reason)
 {
@@ -321,7 +327,7 @@ static int contents_make(struct planner *planner, struct safetensors **ret_conte
 		.data_bytes = join->data_bytes,
 	};
 
-	/* Only now have the numbers stopped moving. */
+	/* The rows can point into `numbers` only now, because that array was reallocated while it grew. */
 	for (uint64_t i = 0; i < join->tensor_count; i++)
 		planner->rows[i].extents = join->numbers + join->tensors[i].shape;
 	return join_header_parse(&header, ret_contents, reason);

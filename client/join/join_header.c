@@ -1,6 +1,6 @@
 /*
- * The header of a joined file. It looks as if one daemon had written it: the attributes say nothing about nodes, and
- * name tied weights by whole tensors.
+ * Writes the header of a joined file as if one daemon had held the whole model: the attributes say nothing about nodes,
+ * and the names of tied weights have no boxes.
  */
 #include "client/join/join_inner.h"
 
@@ -49,7 +49,7 @@ static void attributes_write(const struct join_header *header, FILE *text)
 	fputc('}', text);
 }
 
-/* The caller frees the result. NULL: out of memory. */
+/* Returns the joined file's attributes as JSON, which the caller frees, or NULL if memory runs out. */
 static char *attributes_format(const struct join_header *header)
 {
 	struct text_stream stream;

@@ -1,35 +1,38 @@
 /*
- * What the files of the join share. See join.h.
+ * Declares the plan that join.c, join_header.c and join_read.c share. See join.h.
  */
 #pragma once
 
 #include "client/join/join.h"
 #include "proto/format/safetensors_write.h"
 
-/* These two structs have no padding, so that plans can be compared with memcmp. */
+/* join_tensor and join_box must have no padding, because plans are compared with memcmp. */
 struct join_tensor {
-	uint64_t offset, bytes; /* in the joined file, after its header */
+	uint64_t offset, bytes; /* the tensor's range in the joined file, after the header */
 	uint64_t element_bytes, dimension_count;
-	uint64_t shape;                /* index into the numbers */
-	uint64_t first_box, box_count; /* only those that are needed, in the order of the shards */
+	uint64_t shape;                /* the index of the tensor's shape in join.numbers */
+	uint64_t first_box, box_count; /* the tensor's range of join.boxes, in the order of the shards */
 };
 
 struct join_box {
 	uint64_t shard;
-	uint64_t offset, bytes; /* in the shard, after its header */
-	uint64_t place;         /* index into the numbers: the box's offsets, and then its extents */
+	uint64_t offset, bytes; /* the box's range in the shard, after the header */
+	uint64_t place;         /* the index in join.numbers of the box's offsets, which its extents follow */
 };
 
 struct join {
 	uint64_t reference_count;
 	uint64_t data_bytes;
-	struct join_tensor *tensors; /* owned, like the other arrays; by offset */
+	struct join_tensor *tensors; /* The join owns its three arrays. The tensors are sorted by offset. */
 	struct join_box *boxes;
 	uint64_t *numbers;
 	uint64_t tensor_count, box_count, number_count, number_capacity;
 };
 
-/* A further name of tied weights. Both names are borrowed from a shard, and may be followed by a box. */
+/*
+ * Records that `name` is an alias of the tied tensor `own_name`. Both names are borrowed from a shard, and their
+ * lengths exclude the box that may follow.
+ */
 struct join_tie {
 	const char *name, *own_name;
 	size_t name_bytes, own_name_bytes;

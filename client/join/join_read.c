@@ -1,6 +1,8 @@
 /*
- * Reads a range of a joined file. A box stores its elements in the order of the whole tensor, so what it has of any
- * range is a single range of the box. That takes one read, also if the box has only some columns.
+ * Reads a range of a joined file.
+ *
+ * A box stores its elements in the same order as the whole tensor. Its part of any range is therefore contiguous in the
+ * shard, and takes one read even if the box has only some columns.
  */
 #include "client/join/join_inner.h"
 
@@ -8,14 +10,14 @@
 #include <stdlib.h>
 #include <string.h>
 
-/* A box within its tensor. */
+/* Describes where a box lies within its tensor. */
 struct placed {
 	const struct join_tensor *tensor;
 	const struct join_box *box;
 	const uint64_t *shape, *offsets, *extents;
 };
 
-/* A range of one tensor, in bytes from its start, and where it is wanted. */
+/* Asks for the bytes from `begin` to `end` of one tensor to be copied to `target`. */
 struct request {
 	uint64_t begin, end;
 	uint8_t *target;
@@ -28,7 +30,7 @@ static uint64_t smaller(uint64_t one, uint64_t other)
 	return one < other ? one : other;
 }
 
-/* How many bytes of the box come before a byte of the tensor. */
+/* Returns how many bytes of the box come before the offset `byte` of the whole tensor. */
 static uint64_t bytes_before(const struct placed *placed, uint64_t byte)
 {
 	uint64_t tensor_stride = placed->tensor->bytes, box_stride = placed->box->bytes, before = 0;
@@ -49,7 +51,7 @@ static uint64_t bytes_before(const struct placed *placed, uint64_t byte)
 	return before + byte;
 }
 
-/* Where a byte of the box is in the tensor. */
+/* Converts a byte offset in the box to the offset in the whole tensor. */
 static uint64_t byte_in_tensor(const struct placed *placed, uint64_t byte)
 {
 	uint64_t stride = placed->tensor->element_bytes, index = byte / stride, position = byte % stride;
@@ -62,7 +64,7 @@ static uint64_t byte_in_tensor(const struct placed *placed, uint64_t byte)
 	return position;
 }
 
-/* The size of the runs of bytes that are contiguous in the tensor, too. */
+/* Returns how many consecutive bytes of the box are also consecutive in the whole tensor. */
 static uint64_t run_bytes_of(const struct placed *placed)
 {
 	uint64_t bytes = placed->tensor->element_bytes;
@@ -106,7 +108,7 @@ static int tensor_read(const struct join *join, const struct join_tensor *tensor
 {
 	int code = 0;
 
-	/* Backwards, so that the earlier shard counts where boxes overlap. */
+	/* Read the boxes in reverse, so that the earlier shard overwrites the later one where they overlap. */
 	for (uint64_t i = tensor->box_count; i-- > 0 && code == 0;) {
 		const struct join_box *box = &join->boxes[tensor->first_box + i];
 		const struct placed placed = {
@@ -122,7 +124,7 @@ static int tensor_read(const struct join *join, const struct join_tensor *tensor
 	return code;
 }
 
-/* The index of the first tensor that ends after a byte. */
+/* Returns the index of the first tensor that ends after a byte. */
 static uint64_t tensor_find(const struct join *join, uint64_t offset)
 {
 	uint64_t low = 0, high = join->tensor_count;

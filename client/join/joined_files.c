@@ -1,5 +1,5 @@
 /*
- * See joined_files.h.
+ * Reads shard files for a join, and computes their checksums in the same pass. See joined_files.h.
  */
 #include "client/join/joined_files.h"
 
@@ -15,7 +15,8 @@ enum { SKIP_BYTES = 256 * 1024 };
 struct source {
 	struct input_file file;
 	uint64_t data_offset;
-	struct layout_sum *sum; /* owned; of the first summed_bytes; NULL: there is no checksum left to compare */
+	/* The source owns this checksum of its first `summed_bytes`. It is NULL if nothing is left to verify. */
+	struct layout_sum *sum;
 	uint64_t summed_bytes;
 };
 
@@ -34,7 +35,7 @@ void shard_files_finish(struct shard_files *files)
 	*files = (struct shard_files){.items = NULL};
 }
 
-/* Adds the bytes up to `end` to the checksum, if no read has come by them. */
+/* Reads the bytes before `end` that the join has skipped, because the checksum needs every byte in order. */
 static int sum_advance(struct source *source, uint64_t end, struct reason *reason)
 {
 	uint8_t *bytes;
@@ -72,7 +73,7 @@ static int source_read(void *context, uint32_t index, uint64_t offset, void *byt
 			       end - source->summed_bytes);
 		source->summed_bytes = end;
 	}
-	/* On NFS, a checkpoint that a running job deletes is gone also for those who have it open. */
+	/* On NFS, even an open file becomes unreadable when another node deletes its checkpoint. */
 	return code == -ESTALE ? STATUS_EREVOKED : code;
 }
 

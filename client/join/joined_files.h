@@ -8,10 +8,10 @@
 struct shard_file {
 	char *path; /* owned */
 	bool has_checksum;
-	uint64_t checksum; /* of the whole file, as its manifest has it */
+	uint64_t checksum; /* the whole file's checksum, from manifest.json */
 };
 
-/* The files of one version, in the order of their shards. */
+/* Lists the files of one version, in the order of their shards. */
 struct shard_files {
 	struct shard_file *items; /* owned */
 	uint32_t count;
@@ -22,22 +22,26 @@ void shard_files_finish(struct shard_files *files);
 struct joined_files;
 
 /*
- * `files` is borrowed until the result is closed. is_kept: as for input_file_open. warnings: see shards_warn; may
- * be NULL. *ret_contents belongs to the caller. Fails as input_file_header and join_create do.
+ * Opens the files and plans their join. `files` must outlive *ret_joined, and the caller destroys *ret_contents.
+ * `is_kept` is passed to input_file_open. `warnings` gets those of shards_warn, and may be NULL. Returns 0, or an error
+ * of input_file_header or join_create.
  */
 int joined_files_open(const struct shard_files *files, bool is_kept, struct warnings *warnings,
 		      struct joined_files **ret_joined, struct safetensors **ret_contents, struct reason *reason);
 void joined_files_close(struct joined_files *joined);
 
-/* As join_share. */
+/* Saves memory by letting `joined` use the plan of `other`, if the two plans are equal. */
 void joined_files_share(struct joined_files *joined, const struct joined_files *other);
 
-/* offset counts from the end of the joined header. */
+/*
+ * Reads a range of the joined file; `offset` counts from the end of its header. Returns 0 or an error, which is
+ * STATUS_EREVOKED if another node has deleted a file.
+ */
 int joined_files_read(struct joined_files *joined, uint64_t offset, void *bytes, size_t byte_count,
 		      struct reason *reason);
 
 /*
- * Compares the checksums. They are computed while the files are read, so this reads only what is left.
- * STATUS_ECORRUPT: a file is damaged, and all that was read must be discarded.
+ * Verifies the files' checksums. They are computed during reads, so this reads only the remaining bytes. Returns
+ * STATUS_ECORRUPT if a file is damaged; the caller must then discard all that it has read.
  */
 int joined_files_verify(struct joined_files *joined, struct reason *reason);

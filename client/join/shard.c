@@ -13,7 +13,7 @@
 
 enum { NODE_COUNT_MAX = 1 << 20, STEPS_COUNT = 16 };
 
-/* A skipped step moves the tensor of steps by about (1 - decay) / 2. Rounding moves it by far less than this. */
+/* A skipped step changes SHARD_STEPS_TENSOR by about (1 - decay) / 2. Rounding errors stay far below this tolerance. */
 static const double STEPS_TOLERANCE = 1e-6;
 
 static struct json_slice metadata_of(const struct safetensors *contents, const char *key)
@@ -26,6 +26,7 @@ static uint64_t hash_of(struct json_slice value)
 	return value.bytes > 0 ? layout_checksum(value.text, value.bytes) : 0;
 }
 
+/* Returns whether a version's values were loaded or rolled back at its own step, rather than averaged there. */
 static bool is_restored(const struct safetensors *contents)
 {
 	const struct json_slice step = metadata_of(contents, "emad.step");
@@ -96,7 +97,10 @@ static bool is_same_layout(const struct shard_mark *one, const struct shard_mark
 
 bool shard_marks_match(const struct shard_mark *one, const struct shard_mark *other)
 {
-	/* A resume marks only the shards that it restores. The others keep their launch until the next update. */
+	/*
+	 * A resume gives its new launch id only to the shards that it restores. The others keep the old id until the
+	 * next update.
+	 */
 	const bool is_same_launch = one->launch == other->launch || one->is_restored || other->is_restored;
 
 	return is_same_layout(one, other) && is_same_launch;
@@ -125,10 +129,11 @@ static bool has_node(const struct shard *shards, uint32_t count, const struct sh
 	return false;
 }
 
+/* Explains why no usable shard has the number `index`, and returns the error for shards_choose. */
 static int missing_explain(const struct shard *shards, uint32_t count, const struct shard *anchor, uint32_t index,
 			   struct reason *reason)
 {
-	uint32_t node = index; /* nodes with lower numbers have other shards */
+	uint32_t node = index; /* Start at `index`, because no node with a lower number can hold that shard. */
 
 	for (uint32_t i = 0; i < count; i++) {
 		const struct shard_mark *mark = &shards[i].mark;
@@ -149,7 +154,10 @@ int shards_choose(const struct shard *shards, uint32_t count, const struct shard
 	for (uint32_t index = 0; index < anchor->mark.count; index++) {
 		const struct shard *found = NULL;
 
-		/* Replicas differ in their buffers, and a single daemon would have those of the first rank. */
+		/*
+		 * Replicas may have different buffers. Take the lowest node, because a single daemon would have the
+		 * first rank's buffers too.
+		 */
 		for (const struct shard *shard = shards; shard < shards + count; shard++) {
 			const bool is_first = !found || shard->mark.node < found->mark.node;
 
@@ -169,7 +177,7 @@ int shards_choose(const struct shard *shards, uint32_t count, const struct shard
 /* ---- warnings ---------------------------------------------------------------------------------------------------- */
 
 struct steps {
-	double values[STEPS_COUNT]; /* 0 if the shard lacks the tensor */
+	double values[STEPS_COUNT]; /* All are 0 if the shard lacks SHARD_STEPS_TENSOR. */
 };
 
 static int steps_read(const struct shard *shards, uint32_t index, shard_reader *read, void *context,

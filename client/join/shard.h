@@ -1,8 +1,9 @@
 /*
- * A shard is one node's version of a model. This file decides which shards belong together, whether they come from
- * daemons or from state directories. Pure.
+ * Decides which shards belong together, whether they come from daemons or from state directories. It does no I/O.
  *
- * The run's id and the step are not enough for that, because two launches of a job may continue the same checkpoint.
+ * A shard is one node's part of a version. Its "mark" is the metadata that identifies its run, its node and its launch,
+ * which is one start of the job. The run and the step alone are not enough, because two launches may resume from the
+ * same checkpoint.
  */
 #pragma once
 
@@ -11,53 +12,61 @@
 #include "proto/format/safetensors.h"
 #include "proto/util/lineage.h"
 
-/* The tensor whose average shows which steps went into a shard (PROTOCOL.md). It is not part of the model. */
+/* The EMA of this tensor shows which steps a shard has averaged (PROTOCOL.md). It is not part of the model. */
 #define SHARD_STEPS_TENSOR "emad.steps"
 
-/* The attribute emad.nodes, and related metadata. A model without the attribute is shard 0 of 1. */
+/* Holds the attribute emad.nodes and related metadata. A model without that attribute is shard 0 of 1. */
 struct shard_mark {
-	uint64_t run;    /* a hash of the id; 0: there is none */
-	uint64_t launch; /* likewise; earlier releases recorded none */
+	uint64_t run;    /* a hash of the run's id, or 0 if it has none */
+	uint64_t launch; /* a hash of the launch's id, or 0 if it has none */
 	uint32_t node, node_count;
-	uint32_t index, count; /* among the distinct shards: replicas, as with HSDP, have the same index */
+	uint32_t index, count; /* These count distinct shards: replicas, as under HSDP, have the same index. */
 	bool has_launch;
-	bool is_copy;          /* it is a DDP node's NAME+rankN */
-	bool is_restored;      /* a resume has restored this version, so an earlier launch has computed it */
-	bool is_unfinished;    /* a resume is still moving it to another layout */
+	bool is_copy;          /* This is a DDP node's copy of the EMA, NAME+rankN. */
+	bool is_restored;      /* A resume has restored this version, which an earlier launch computed. */
+	bool is_unfinished;    /* A resume is still resharding this version. */
 	uint64_t partial_step; /* the last step at which a guard has skipped some tensors; 0: none */
 };
 
 struct shard {
-	const char *name; /* borrowed; of its file or daemon, for messages */
+	const char *name; /* borrowed; the name of the shard's file or daemon, for messages */
 	struct shard_mark mark;
 	const struct safetensors *contents; /* borrowed; not needed by shards_choose */
 };
 
-/* Reads bytes of the shard with that index. offset counts from the end of its header. */
+/* Reads bytes of shard number `index`; `offset` counts from the end of its header. Returns 0 or an error. */
 typedef int shard_reader(void *context, uint32_t index, uint64_t offset, void *bytes, size_t byte_count,
 			 struct reason *reason);
 
-/* STATUS_ECORRUPT: the attribute's numbers contradict each other. */
+/* Initializes a shard, and reads its mark from `contents`. Returns 0, or STATUS_ECORRUPT if the mark is invalid. */
 int shard_init(struct shard *shard, const char *name, const struct safetensors *contents, struct reason *reason);
 
-/* Reads the lineage that a job on several nodes has given to a version. Returns false if the version has none. */
+/*
+ * Reads the lineage, which is the history of resumes, that a multi-node job has stored in a version. Returns false if
+ * the version has none.
+ */
 bool shard_lineage(const struct safetensors *contents, struct lineage *ret_lineage);
+/* Works like shard_lineage, but takes the version's attributes as JSON. */
 bool shard_lineage_parse(struct json_slice attributes, struct lineage *ret_lineage);
 
-/* Whether two shards of one step are parts of one version. */
+/* Returns whether two shards of one step are parts of one version. */
 bool shard_marks_match(const struct shard_mark *one, const struct shard_mark *other);
 
 /* Explains why two shards do not match, and returns STATUS_EMANIFEST. */
 int shards_mismatch(const struct shard *one, const struct shard *other, struct reason *reason);
 
 /*
- * Among shards of one step, chooses those that make a whole model with `anchor`, which is one of them. `chosen` has
- * room for `count` indices, and gets anchor->mark.count. STATUS_ENOVERSION: a shard is missing. STATUS_EMANIFEST: its
- * node has one of another launch instead.
+ * Chooses the shards that form a whole model together with `anchor`. `shards` must all be of one step, and include the
+ * anchor. Writes anchor->mark.count indices to `chosen`, which must have room for `count`.
+ *
+ * Returns 0, STATUS_ENOVERSION if a shard is missing, or STATUS_EMANIFEST if only another launch has that shard.
  */
 int shards_choose(const struct shard *shards, uint32_t count, const struct shard *anchor, uint32_t *chosen,
 		  struct reason *reason);
 
-/* Warns of what makes the joined shards differ from a run on one daemon, or cannot be checked. */
+/*
+ * Adds warnings if the joined EMA may differ from what one daemon would have computed, as when only some nodes have
+ * skipped a step. Returns 0, or the error of `read`.
+ */
 int shards_warn(const struct shard *shards, uint32_t count, shard_reader *read, void *context,
 		struct warnings *warnings, struct reason *reason);

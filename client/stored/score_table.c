@@ -1,5 +1,5 @@
 /*
- * Names and values are copied as JSON text, so nothing is decoded or rounded on the way. See score_table.h.
+ * Merges scores as JSON text, so that no name is decoded and no value is rounded. See score_table.h.
  */
 #include "client/stored/score_table.h"
 
@@ -14,9 +14,10 @@
 struct score_row {
 	uint64_t step;
 	struct json_slice name, profile, value;
-	struct json_slice version; /* the name of its version in a daemon's report; empty: MODEL@STEP */
+	/* This is the daemon's name for the scored version. If it is empty, MODEL@STEP is used. */
+	struct json_slice version;
 	bool is_lower_better;
-	bool is_kept; /* its version is on disk */
+	bool is_kept; /* The scored version is on disk. */
 	bool is_written;
 };
 
@@ -25,7 +26,7 @@ static bool is_string(struct json_slice value)
 	return value.bytes > 0 && value.text[0] == '"';
 }
 
-/* Keeps the rows in the order of their steps. */
+/* Inserts a row in the order of steps, or merges it into a row with the same step, metric and profile. */
 static int row_add(struct score_table *table, struct score_row row)
 {
 	uint64_t place = table->count;
@@ -115,7 +116,9 @@ int score_table_add_report(struct score_table *table, struct json_slice scores)
 
 		while (code == 0 && json_slice_next(&rows, &item))
 			code = reported_add(table, name, metric, item);
-		/* Only these two say whether their versions are on disk. */
+		/*
+		 * Add the best score and its fallback again, because only they say whether their versions are on disk.
+		 */
 		if (code == 0)
 			code = reported_add(table, name, metric, best);
 		if (code == 0)
@@ -133,7 +136,10 @@ static bool is_better(const struct score_row *row, const struct score_row *other
 	return is_lower_better ? value < other_value : value > other_value;
 }
 
-/* first: the first row of a name. NULL: no value is finite. */
+/*
+ * Returns the best row of the metric whose first row is `first`, or NULL if it has no finite value. If `is_kept` is
+ * set, only versions on disk count.
+ */
 static const struct score_row *best_row(const struct score_table *table, const struct score_row *first, bool is_kept)
 {
 	const struct score_row *best = NULL;
@@ -148,14 +154,14 @@ static const struct score_row *best_row(const struct score_table *table, const s
 	return best;
 }
 
-/* Leaves the object open. */
+/* Writes a row as a JSON object without the closing brace, so that the caller can add members. */
 static void row_write(const struct score_row *row, FILE *text)
 {
 	fprintf(text, "{\"step\":%" PRIu64 ",\"profile\":%.*s,\"value\":%.*s", row->step, (int)row->profile.bytes,
 		row->profile.text, (int)row->value.bytes, row->value.text);
 }
 
-/* As row_write, with the name of the version. A model's name needs no escapes. */
+/* Works like row_write, and adds the name of the version. A model's name never needs JSON escapes. */
 static void version_write(const struct score_row *row, const char *model, FILE *text)
 {
 	row_write(row, text);

@@ -1,6 +1,8 @@
 /*
- * The scores of a run, merged from several nodes. Each node has all of them if they went to every daemon. But under DDP
- * an evaluator may have told only one, and a node that has joined later lacks the early ones. Pure.
+ * Merges the scores that several nodes have for one run.
+ *
+ * No single node need have them all: under DDP an evaluator may report to only one daemon, and a node that has joined
+ * later lacks the early scores.
  */
 #pragma once
 
@@ -8,17 +10,18 @@
 
 #include <stdio.h>
 
-/* The texts that scores are added from must outlive the table. Zero it first. */
+/* A zeroed table is empty. Its rows point into the JSON texts that were added, so those must outlive it. */
 struct score_table {
 	struct score_row *rows; /* owned */
 	uint64_t count, capacity;
 };
 
 /*
- * Add the member "scores" of a manifest up to a step, or that of a daemon's report. Of two scores with the same step,
- * name and profile, the one that was added first stays. -ENOMEM.
+ * Adds the member "scores" of a manifest, up to `step_max`. If the table already has a score for the same step, metric
+ * and profile, that one stays. Returns 0 or -ENOMEM.
  */
 int score_table_add_stored(struct score_table *table, struct json_slice scores, uint64_t step_max);
+/* Works like score_table_add_stored, but adds all of the member "scores" of a daemon's report. */
 int score_table_add_report(struct score_table *table, struct json_slice scores);
 
 /* Writes the member "scores" as a daemon reports it (daemon/core/report/report_scores.c). */

@@ -1,5 +1,5 @@
 /*
- * See shared_home.h.
+ * Scans a shared state directory for the shards and copies of a run, and adds up their sizes. See shared_home.h.
  */
 #include "client/stored/shared_home.h"
 
@@ -24,7 +24,10 @@ int shared_home_init(struct shared_home *home, const char *path)
 	if (!home->path || paths_list(nodes, path, NULL) == -ENOMEM)
 		return -ENOMEM;
 	for (uint64_t i = 0; i < nodes->count; i++) {
-		/* emad never makes a node-0, so with one this is the parent of directories that the user has named. */
+		/*
+		 * emad never creates node-0. If it exists, the user has named these directories, and emad leaves them
+		 * alone.
+		 */
 		is_named_by_user |= strcmp(path_name(nodes->items[i]), USER_NODE_DIRECTORY "0") == 0;
 		if (!is_named_by_user && user_state_dir_node(nodes->items[i]) > 0)
 			nodes->items[count++] = nodes->items[i];
@@ -41,7 +44,10 @@ void shared_home_finish(struct shared_home *home)
 	paths_finish(&home->nodes);
 }
 
-/* A user may have given a run such a name. Copies are marked; those of release 0.2.0 have equal parameters. */
+/*
+ * Tells a DDP node's copy from a run that a user happens to have called NAME+rankN. A copy has a mark that says so.
+ * Release 0.2.0 wrote no mark, so equal parameters count too.
+ */
 static bool is_copy_of(const struct stored_checkpoint *copy, const struct stored_checkpoint *original)
 {
 	if (!copy)
@@ -66,7 +72,7 @@ bool shared_home_is_copy(const struct shared_home *home, const char *name, char 
 	return is_copy;
 }
 
-/* Lists DIRECTORY/KIND/NAME. What cannot be listed counts as empty. */
+/* Returns the entries of DIRECTORY/KIND/NAME. A directory that cannot be read counts as empty. */
 static struct paths entries_list(const char *directory, const char *kind, const char *name)
 {
 	struct paths entries = {.items = NULL};
@@ -129,7 +135,10 @@ static bool is_counted(struct stored_usage *usage, const struct stat *file)
 	return false;
 }
 
-/* Adds the files of the checkpoints or profiles in DIRECTORY/KIND/NAME. Files at other depths are other models'. */
+/*
+ * Adds the sizes of the files in each subdirectory of DIRECTORY/KIND/NAME. Files at other depths belong to other
+ * models, because names may contain slashes.
+ */
 static void files_add(struct stored_usage *usage, const char *directory, const char *kind, const char *name)
 {
 	struct paths parents = entries_list(directory, kind, name);
@@ -151,7 +160,10 @@ static void files_add(struct stored_usage *usage, const char *directory, const c
 	paths_finish(&parents);
 }
 
-/* Whether an entry of "checkpoints" is NAME, a kept version NAME@STEP, or either with a suffix such as "%%old-TIME". */
+/*
+ * Returns whether an entry of "checkpoints" is NAME, a kept version NAME@STEP, or either with a suffix such as
+ * "%%old-TIME".
+ */
 static bool is_of_name(const char *entry, const char *name)
 {
 	if (strncmp(entry, name, strlen(name)) != 0)

@@ -1,5 +1,5 @@
 /*
- * The daemon writes these members in daemon/core/model/generation_text.c. See stored_manifest.h.
+ * Parses the members that daemon/core/model/generation_text.c writes. See stored_manifest.h.
  */
 #include "client/stored/stored_manifest.h"
 
@@ -13,7 +13,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-/* Manifests have signed integers, so the largest unsigned ones are negative there. */
+/* Reads an unsigned integer. A manifest stores integers as signed, so values above INT64_MAX are negative there. */
 static uint64_t integer_of(struct json_slice value)
 {
 	if (value.bytes > 0 && value.text[0] == '-')
@@ -26,7 +26,7 @@ static uint64_t integer_get(struct json_slice object, const char *key)
 	return integer_of(json_slice_member(object, key));
 }
 
-/* A real number that is stored exactly, as a string in the format %a. */
+/* Returns a number that is stored as a string in the exact format %a, or NaN if it is missing. */
 static double exact_get(struct json_slice object, const char *key)
 {
 	const locale_t plain = newlocale(LC_NUMERIC_MASK, "C", (locale_t)0);
@@ -80,7 +80,10 @@ static double length_of(struct json_slice root, uint64_t step)
 	return round(schedule_length(&profile.schedule, &state, step, stride));
 }
 
-/* The rows of tensors end with the norms of the last weights. Buffers are left out, because they differ under DDP. */
+/*
+ * Hashes the step, the profiles and the rows of the parameters. Each row includes the norm of the last weights, so the
+ * hash tells runs apart. Buffers are left out, because they differ between DDP ranks.
+ */
 static int fingerprint_make(struct json_slice root, struct stored_manifest *manifest)
 {
 	struct json_slice tensors = json_slice_of(manifest->tensors), profiles = json_slice_member(root, "profiles");

@@ -1,5 +1,5 @@
 /*
- * What a reader without a daemon needs of a checkpoint's manifest.json. Pure.
+ * Parses the parts of a checkpoint's manifest.json that a reader needs without a daemon. It does no I/O.
  */
 #pragma once
 
@@ -8,16 +8,19 @@
 
 struct stored_manifest {
 	struct generation_summary summary;
-	struct lineage lineage; /* empty if an earlier release has written the manifest */
-	bool is_closed;         /* the training has finished */
-	uint64_t ballot;        /* shared by the nodes of one launch; 0: there is none */
+	struct lineage lineage; /* This is empty if the manifest has no member "branches". */
+	bool is_closed;         /* The training has finished. */
+	uint64_t ballot;        /* a random number that the nodes of one launch share, or 0 */
 	uint64_t refused, lost, missed_step;
-	uint64_t fingerprint;   /* of the step, the profiles and the parameters; equal on the nodes of a DDP job */
-	double length;          /* of the first profile, in steps; NaN: unknown */
-	char *scores, *tensors; /* owned; these members as JSON, or "" */
+	uint64_t fingerprint;   /* This hash of the step, profiles and parameters is equal on all nodes of a DDP job. */
+	double length;          /* the first profile's EMA length in steps, or NaN if unknown */
+	char *scores, *tensors; /* owned; the JSON text of the members with these names, or "" */
 };
 
-/* STATUS_ECORRUPT, also if the checksum at its end is wrong. -ENOMEM. */
+/*
+ * Parses a manifest into *ret_manifest, which the caller destroys. Returns 0, STATUS_ECORRUPT if the text is malformed
+ * or its checksum is wrong, or -ENOMEM.
+ */
 int stored_manifest_parse(const char *text, size_t text_bytes, struct stored_manifest **ret_manifest,
 			  struct reason *reason);
 void stored_manifest_destroy(struct stored_manifest *manifest);

@@ -1,5 +1,5 @@
 /*
- * See stored_node.h.
+ * Lists the checkpoints in one state directory, and loads their manifests on demand. See stored_node.h.
  */
 #include "client/stored/stored_node.h"
 
@@ -153,7 +153,10 @@ static int manifest_read(struct stored_checkpoint *checkpoint, const char *path,
 	return reason_set(reason, code, "%s: %s", input_file_name(checkpoint->path), inner.text);
 }
 
-/* The manifest has the attributes of the time when it was written. Those of the version itself are in its files. */
+/*
+ * Reads a checkpoint's mark from its first safetensors file. The manifest is not used for that, because its attributes
+ * date from when it was written, which may be later than the version.
+ */
 static int mark_read(struct stored_checkpoint *checkpoint, struct reason *reason)
 {
 	char *path = stored_checkpoint_file(checkpoint, 0);
@@ -193,7 +196,10 @@ int stored_checkpoint_load(struct stored_checkpoint *checkpoint, struct reason *
 		code = mark_read(checkpoint, reason);
 	if (code == -ESTALE)
 		code = -ENOENT;
-	/* A daemon renames a checkpoint before it deletes any file of it. */
+	/*
+	 * A daemon renames a checkpoint before it deletes its files. So if the manifest is still there, a missing file
+	 * means damage.
+	 */
 	if (code == -ENOENT && checkpoint->manifest && access(path, F_OK) == 0)
 		code = STATUS_ECORRUPT;
 	if (code) {

@@ -41,7 +41,7 @@ static void dropped_write(const struct stored_checkpoint *checkpoint, uint32_t p
 	char *path = stored_checkpoint_file(checkpoint, profile);
 	struct safetensors *contents;
 	struct input_file file;
-	struct reason ignored; /* whoever reads the file gets this error */
+	struct reason ignored; /* The error is reported later, when the file's tensors are read. */
 
 	if (!path)
 		return;
@@ -61,7 +61,7 @@ static void dropped_write(const struct stored_checkpoint *checkpoint, uint32_t p
 	free(path);
 }
 
-/* Readers need the tensors only to warn of those that a profile drops, so no others are listed. */
+/* Lists only the tensors that a profile drops, because readers use this member only to warn about those. */
 static void tensors_write(const struct stored_checkpoint *checkpoint, FILE *text)
 {
 	const char *comma = "";

@@ -43,7 +43,10 @@ static int nodes_read(struct stored_run *run, struct reason *reason)
 	return code;
 }
 
-/* Steps say nothing across runs, and a copy changes the times of files. */
+/*
+ * Returns when the version in the node's newest checkpoint was published. Nodes are ordered by this time, because steps
+ * of different runs cannot be compared, and copying a directory changes its files' times.
+ */
 static uint64_t published_us(const struct stored_node *node)
 {
 	return node->head ? node->head->manifest->summary.published_us : 0;
@@ -62,7 +65,10 @@ static int node_compare(const void *left, const void *right)
 	return strcmp(a->path, b->path);
 }
 
-/* The nodes of a DDP job share no id. They are recognized by having had the same parameters at some step. */
+/*
+ * Returns whether two nodes are replicas in one DDP job. Such nodes share no run id, so it compares their parameters at
+ * a common step.
+ */
 static bool is_replica(struct stored_node *node, struct stored_node *newest)
 {
 	for (uint64_t i = 0; i < node->checkpoints.count; i++) {
@@ -76,20 +82,25 @@ static bool is_replica(struct stored_node *node, struct stored_node *newest)
 				continue;
 			if (stored_checkpoint_load(own, &ignored) || stored_checkpoint_load(other, &ignored))
 				continue;
-			/* Only the latest common step counts: two runs may have begun alike. */
+			/*
+			 * Compare only the latest common step, because different runs may start from the same weights.
+			 */
 			return own->manifest->fingerprint == other->manifest->fingerprint;
 		}
 	}
 	return false;
 }
 
-/* Until a run has been on several nodes, its daemon's lineage serves as the job's. */
+/* Returns the job's lineage, or the daemon's own if the run has never been on several nodes. */
 static const struct lineage *lineage_of(const struct stored_checkpoint *checkpoint)
 {
 	return checkpoint->job.count > 0 ? &checkpoint->job : &checkpoint->manifest->lineage;
 }
 
-/* The last step that two nodes share in the job's lineage. ANY_STEP: they are on one branch. NO_STEP: it is unknown. */
+/*
+ * Returns the last step that two nodes share in the job's lineage, ANY_STEP if they are on the same branch, or NO_STEP
+ * if no shared step is known.
+ */
 static uint64_t shared_step(const struct stored_node *one, const struct stored_node *other)
 {
 	if (!one->head || !other->head || one->head->job.count + other->head->job.count == 0)
@@ -97,9 +108,10 @@ static uint64_t shared_step(const struct stored_node *one, const struct stored_n
 	return lineage_shared(lineage_of(one->head), lineage_of(other->head), ANY_STEP);
 }
 
+/* Returns how a node relates to the run of `newest`, the node with the newest checkpoint. */
 static enum stored_role role_of(struct stored_node *node, struct stored_node *newest)
 {
-	/* Before the first checkpoint there may be snapshots, and only their marks tell runs apart. */
+	/* If no node has a checkpoint yet, all count as current. The marks of their snapshots are compared later. */
 	if (node == newest || !newest->head)
 		return ROLE_CURRENT;
 	if (shared_step(node, newest) != NO_STEP)
@@ -157,7 +169,10 @@ void stored_run_close(struct stored_run *run)
 
 bool stored_run_steps(const struct stored_run *run, const struct stored_node *node, uint64_t *ret_step_max)
 {
-	/* A node that has left does not know which of its steps a resume has abandoned. The current nodes do. */
+	/*
+	 * A node that has left the job does not know which of its steps a resume has abandoned, so use the lineage of a
+	 * current node.
+	 */
 	const uint64_t shared = shared_step(node, run->nodes);
 
 	*ret_step_max = node->role == ROLE_CURRENT ? UINT64_MAX : shared != NO_STEP ? shared : run->first_step;

@@ -1,9 +1,10 @@
 /*
- * Finds a run in state directories, without a daemon. The user names one state directory, or the parent of those of
- * all nodes. Directories of earlier runs, and of nodes that have left, may be among them.
+ * Finds a run in state directories, without a daemon. The user names one state directory, or the parent of all nodes'
+ * directories. Some of those may belong to earlier runs, or to nodes that have left the job.
  *
- * The run is the one with the newest checkpoint. Its current nodes say which versions it has. For each of those, the
- * other shards are looked for in all directories by their marks (shard.h), so every version may have its own layout.
+ * The run with the newest checkpoint is chosen. The nodes of its latest launch are "current", and determine which
+ * versions it has. The shards of a version are then searched in all directories by their marks (shard.h), so each
+ * version may be sharded differently.
  */
 #pragma once
 
@@ -13,28 +14,40 @@
 
 struct stored_run {
 	const char *directory, *model; /* borrowed */
-	struct stored_node *nodes;     /* owned; current ones first, and then by the time of their newest checkpoints */
+	struct stored_node *nodes;     /* owned; current nodes come first, and among them the newest */
 	uint32_t node_count;
-	uint64_t first_step; /* before it the current nodes did not have the run */
+	uint64_t first_step; /* the earliest step at which a current node had the run */
 };
 
-/* Whether stored_run_open would find something of the model. */
+/* Returns whether `directory` or one of its subdirectories has checkpoints or snapshots of the model. */
 bool stored_run_exists(const char *directory, const char *model);
 
 /*
- * STATUS_ENOMODEL: nothing of the model is there. STATUS_ECORRUPT or -errno: a newest checkpoint of the run is damaged.
- * If it succeeds, nodes[0].head is NULL only if the run has no checkpoint yet. Call stored_run_close in any case.
+ * Reads the nodes' directories, and gives each its role. On success, nodes[0].head is NULL only if the run has no
+ * checkpoint yet. The caller calls stored_run_close even on failure.
+ *
+ * Returns 0, STATUS_ENOMODEL if no directory has the model, or STATUS_ECORRUPT or a negative errno if a node's newest
+ * checkpoint of the run is damaged.
  */
 int stored_run_open(struct stored_run *run, const char *directory, const char *model, struct reason *reason);
 void stored_run_close(struct stored_run *run);
 
-/* The last step of which the node's scores, kept versions and snapshots count as the run's. False: none do. */
+/*
+ * Returns whether any of a node's scores, kept versions and snapshots belong to the run. If so, *ret_step_max is the
+ * last step for which they do.
+ */
 bool stored_run_steps(const struct stored_run *run, const struct stored_node *node, uint64_t *ret_step_max);
 
-/* Whether there are as many directories of the run as it needs now. Otherwise they only lag. */
+/*
+ * Returns whether the run has at least as many directories as shards. If it does, a missing shard may only mean that a
+ * node lags.
+ */
 bool stored_run_has_nodes(const struct stored_run *run);
 
-/* Makes the error of an incomplete model. cause: from shards_choose. */
+/*
+ * Explains why the model is incomplete, starting with `cause` from shards_choose. Returns the error of a damaged node
+ * if there is one, or else STATUS_EMANIFEST.
+ */
 int stored_run_refuse(const struct stored_run *run, const char *cause, struct reason *reason);
 
 /* ---- what is read of a run, in stored_version.c, stored_snapshots.c and stored_report.c ---------------------------
@@ -47,19 +60,26 @@ struct stored_version {
 
 struct stored_request {
 	const char *model;    /* a run, or a version that is kept for its score: "run42/net@1000" */
-	const char *profile;  /* NULL: the first */
-	const uint64_t *step; /* NULL: the newest that all nodes have */
+	const char *profile;  /* NULL selects the first profile. */
+	const uint64_t *step; /* NULL selects the newest step that all nodes have. */
 };
 
 /*
- * Chooses the files of a version. STATUS_EMANIFEST: a shard is missing, or is of another launch. STATUS_ENOVERSION,
- * STATUS_ENOPROFILE, or as stored_run_open.
+ * Finds the files of the requested version; the caller frees them with shard_files_finish. Returns 0, or
+ * STATUS_EMANIFEST if a shard is missing or belongs to another launch. It can also fail with STATUS_ENOVERSION,
+ * STATUS_ENOPROFILE, or an error of stored_run_open.
  */
 int stored_version_find(const char *directory, const struct stored_request *request, struct stored_version *ret_version,
 			struct warnings *warnings, struct reason *reason);
 
-/* Adds the run's snapshots of which all shards are there, and warns of the others. Fails as stored_version_find. */
+/*
+ * Adds the run's complete snapshots to `parts`, and warns about those that lack a shard. Returns 0, or the same errors
+ * as stored_version_find.
+ */
 int stored_snapshots_add(struct parts *parts, const char *directory, const char *model, struct reason *reason);
 
-/* Describes the run with those members of emad_show_json that its manifests have. The caller frees *ret_json. */
+/*
+ * Describes the run as emad_show_json does, as far as its manifests have the information. The caller frees *ret_json.
+ * Returns 0, STATUS_ENOVERSION if there is no checkpoint yet, or an error of stored_run_open.
+ */
 int stored_report(const char *directory, const char *model, char **ret_json, struct reason *reason);

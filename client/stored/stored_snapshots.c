@@ -1,7 +1,8 @@
 /*
  * Collects a run's snapshots from the state directories of its nodes. See stored_run.h.
  *
- * Each snapshot is matched by itself: a resume may have changed the layout, and a node with a slow disk skips some.
+ * The shards of each snapshot are matched separately, because a resume may have changed the sharding, and a node with a
+ * slow disk skips some snapshots.
  */
 #include "client/stored/stored_run.h"
 
@@ -28,20 +29,20 @@ struct collector {
 	struct parts *parts;
 	struct snapshot *snapshots; /* owned */
 	uint64_t count, capacity;
-	uint64_t first_run; /* the id in the first sharded snapshot that was taken */
+	uint64_t first_run; /* the run id of the first sharded snapshot that was accepted */
 
-	/* Steps of which some shard is missing. */
+	/* These count the steps that lack a shard, and record the last such step. */
 	uint64_t left_out_count, left_out_step;
-	struct reason left_out_cause; /* of the last one */
+	struct reason left_out_cause; /* the reason why `left_out_step` was left out */
 };
 
-/* The files of one profile and step. The arrays are owned, and have room for one of each node. */
+/* Holds the files of one profile and step. It owns its arrays, which have room for one file per node. */
 struct group {
 	struct shard *shards;
 	const char **paths;
 	uint32_t *chosen;
 	uint32_t count;
-	const struct shard *anchor; /* the first one that is of the run; NULL: none is */
+	const struct shard *anchor; /* the first shard that is known to belong to the run, or NULL */
 	uint64_t step;
 };
 
@@ -92,7 +93,7 @@ static int node_list(struct collector *collector, const struct stored_node *node
 	return code == -ENOMEM || node->role != ROLE_UNRELATED ? code : 0;
 }
 
-/* By step, then by profile, then in the order of the run's nodes. */
+/* Orders snapshots by step, then by profile, and then as the run orders its nodes. */
 static int snapshot_compare(const void *left, const void *right)
 {
 	const struct snapshot *a = left, *b = right;
@@ -114,8 +115,8 @@ static bool has_profile(const struct stored_manifest *manifest, const char *prof
 }
 
 /*
- * A node that has missed a launch may still have snapshots of steps that the job has abandoned. Those of a launch that
- * no checkpoint knows yet come after the newest checkpoint.
+ * Returns whether a resume has abandoned a snapshot's step. A node that missed that resume still has such files. A
+ * snapshot after the newest checkpoint is accepted, because its launch may not have written a checkpoint yet.
  */
 static bool is_abandoned(const struct stored_run *run, const struct safetensors *contents, uint64_t step)
 {
@@ -126,7 +127,10 @@ static bool is_abandoned(const struct stored_run *run, const struct safetensors 
 	       lineage_shared(&job, &head->job, step) < step;
 }
 
-/* A daemon moves the snapshots of other runs and of abandoned steps aside only when it writes the next one. */
+/*
+ * Returns whether a snapshot belongs to the run. Its directory does not prove that, because a daemon archives the
+ * snapshots of other runs and abandoned steps only when it writes the next one.
+ */
 static bool is_of_run(const struct stored_run *run, const struct stored_node *node, const struct safetensors *contents,
 		      uint64_t step)
 {
@@ -138,7 +142,7 @@ static bool is_of_run(const struct stored_run *run, const struct stored_node *no
 		return false;
 	if (!manifest || !branch || lineage_may_have(&manifest->lineage, strtoull(branch, NULL, 16), step))
 		return true;
-	/* A running job may be on a branch that none of its checkpoints knows yet. */
+	/* A running job may have started a branch that none of its checkpoints records yet. */
 	if (manifest->is_closed || step <= manifest->summary.name.step)
 		return false;
 	return !lineage_has(&manifest->lineage, strtoull(branch, NULL, 16), 0) &&
@@ -182,7 +186,7 @@ static int part_add(struct parts *parts, const struct group *group, struct reaso
 	struct shard_files *files;
 	int code = parts_add(parts, group->paths[group->chosen[0]], reason);
 
-	/* A running job keeps only so many snapshots. */
+	/* A missing file is no error, because a running job may delete old snapshots at any time. */
 	if (code || group->anchor->mark.node_count == 1)
 		return code == -ENOENT ? 0 : code;
 	files = &parts->items[parts->count - 1].shards;
@@ -243,7 +247,10 @@ static int groups_take(struct collector *collector, struct reason *reason)
 	return code;
 }
 
-/* What differs between the nodes shows in the newest snapshot, which has all earlier steps in it. */
+/*
+ * Warns if the nodes have averaged different steps. It checks only the newest snapshot, whose EMA includes all earlier
+ * steps.
+ */
 static int newest_warn(struct parts *parts, struct reason *reason)
 {
 	const struct shard_files *files = &parts->items[parts->count - 1].shards;

@@ -16,19 +16,20 @@
 struct candidate {
 	const struct stored_node *node;
 	const struct stored_checkpoint *checkpoint;
-	bool is_anchor; /* it is known to be of the run, whereas others only count if their marks match an anchor's */
+	/* An anchor is known to belong to the run. Other candidates count only if their marks match an anchor's. */
+	bool is_anchor;
 };
 
-/* The checkpoints of one step. */
+/* Collects the checkpoints that all nodes have of one step. */
 struct search {
 	struct stored_run *run;
-	struct candidate *candidates; /* owned, like the next member */
-	uint32_t *chosen;             /* indices of the candidates that make the version */
+	struct candidate *candidates; /* owned */
+	uint32_t *chosen;             /* owned; the indices of the candidates that form the version */
 	uint64_t count, capacity;
 	uint32_t chosen_count;
 };
 
-/* Damage matters only in the run's own directories. */
+/* Loads a checkpoint, and adds it as a candidate. A damaged one is an error only if its node belongs to the run. */
 static int candidate_add(struct search *search, struct candidate candidate, struct stored_checkpoint *checkpoint,
 			 struct reason *reason)
 {
@@ -49,7 +50,10 @@ static int candidate_add(struct search *search, struct candidate candidate, stru
 	return 0;
 }
 
-/* Takes the first anchor that has all its shards. Otherwise fails as shards_choose does for the first one. */
+/*
+ * Chooses the shards for the first anchor whose version is complete. If there is none, it returns the error of
+ * shards_choose for the first anchor.
+ */
 static int candidates_choose(struct search *search, struct reason *reason)
 {
 	struct shard *shards = calloc(search->count + 1, sizeof(*shards));
@@ -153,7 +157,7 @@ static int step_search(struct search *search, uint64_t step, struct reason *reas
 	return code ? code : candidates_choose(search, reason);
 }
 
-/* The highest step below `bound` of which a current node has a checkpoint; NO_STEP: there is none. */
+/* Returns the highest step below `bound` at which a current node has a checkpoint, or NO_STEP. */
 static uint64_t step_before(const struct stored_run *run, uint64_t bound)
 {
 	uint64_t found = NO_STEP;
@@ -171,7 +175,10 @@ static uint64_t step_before(const struct stored_run *run, uint64_t bound)
 	return found;
 }
 
-/* A node whose later steps are of another launch does not lag: it has gone another way since the common step. */
+/*
+ * Fails if a chosen node has continued past `step` in another launch. That node is not lagging: two jobs have continued
+ * the run separately.
+ */
 static int fork_check(const struct search *search, uint64_t step, struct reason *reason)
 {
 	const struct stored_node *newest = search->run->nodes;
@@ -187,6 +194,7 @@ static int fork_check(const struct search *search, uint64_t step, struct reason 
 	return 0;
 }
 
+/* Chooses the newest step that has all its shards, and warns if some nodes have a later one. */
 static int newest_search(struct search *search, struct warnings *warnings, struct reason *reason)
 {
 	const struct stored_run *run = search->run;
@@ -232,7 +240,10 @@ static void run_warn(const struct stored_run *run, struct warnings *warnings)
 
 /* ---- versions that are kept for their scores --------------------------------------------------------------------- */
 
-/* Whether a node keeps a step for the run. *ret_writer: the id in the version's manifest; 0: not recorded. */
+/*
+ * Returns whether a node keeps the run's version of `step` for a score. Sets *ret_writer to the run id that the
+ * version's manifest must have, or to 0 if none was recorded.
+ */
 static bool node_keeps(const struct stored_run *run, const struct stored_node *node, uint64_t step,
 		       uint64_t *ret_writer)
 {
@@ -261,7 +272,10 @@ static bool run_keeps(const struct stored_run *run, uint64_t step)
 	return false;
 }
 
-/* with_displaced: also those that another run's version of the same step has pushed aside. */
+/*
+ * Lists a node's checkpoints of the kept version MODEL@STEP. `with_displaced` includes those that were renamed because
+ * another run kept a version of the same step.
+ */
 static int kept_list(const struct stored_run *run, const struct stored_node *node, uint64_t step, bool with_displaced,
 		     struct stored_checkpoints *checkpoints, struct reason *reason)
 {
@@ -288,7 +302,10 @@ static int kept_list(const struct stored_run *run, const struct stored_node *nod
 	return code;
 }
 
-/* lists: one for each node, which the caller finishes. */
+/*
+ * Finds the shards of a version that is kept for its score. The candidates point into `lists`, which has an element for
+ * each node, and which the caller frees.
+ */
 static int kept_search(struct search *search, uint64_t step, struct stored_checkpoints *lists, struct reason *reason)
 {
 	const struct stored_run *run = search->run;
@@ -354,7 +371,10 @@ static int run_search(struct stored_run *run, const struct stored_request *reque
 	return code;
 }
 
-/* Whether `name`, which has the form MODEL@STEP, means a version of this run, and is not the name of another run. */
+/*
+ * Returns whether `name`, which has the form MODEL@STEP, means a version of this run, and is not the name of another
+ * run.
+ */
 static bool names_version(const struct stored_run *run, const char *name, uint64_t step)
 {
 	struct stored_run namesake;
@@ -380,7 +400,7 @@ int stored_version_find(const char *directory, const struct stored_request *requ
 	bool is_kept = false;
 	int code = 0;
 
-	/* A run may have a name that only looks like that of a kept version. */
+	/* Try the name as MODEL@STEP first. If there is no such version, it may be a run's own name. */
 	if (step != NO_STEP && at[1 + strspn(at + 1, "0123456789")] == '\0') {
 		(void)snprintf(name, sizeof(name), "%.*s", (int)(at - request->model), request->model);
 		is_kept =

@@ -1,5 +1,5 @@
 /*
- * Judges by the tensors' names and shapes, and by samples of their values, so that no input is read twice.
+ * Checks only the tensors' names and shapes and small samples of their values, so that no input is read twice in full.
  * See merge_check.h.
  */
 #include "client/sums/merge_check.h"
@@ -13,7 +13,10 @@
 
 enum { SAMPLE_BYTES = 256, ORIGINAL_NAME_BYTES = 1024 };
 
-/* A healthy model may have a few empty parameters, so they count only if they outnumber the matrices. */
+/*
+ * Returns whether a file has empty placeholders instead of weights, as under ZeRO-3. A normal model may have a few
+ * empty parameters, so they must outnumber the matrices.
+ */
 static bool has_placeholders(const struct safetensors *contents)
 {
 	uint32_t empty_count = 0, matrix_count = 0;
@@ -29,7 +32,10 @@ static bool has_placeholders(const struct safetensors *contents)
 	return empty_count > matrix_count;
 }
 
-/* The hook of spectral_norm stores NAME_u beside NAME_orig, and its parametrization stores "_u". */
+/*
+ * Returns whether an entry is the vector u of spectral_norm. PyTorch's hook stores it as NAME_u beside NAME_orig, and
+ * its parametrization as "_u".
+ */
 static bool is_spectral_vector(const struct safetensors *contents, const struct safetensors_entry *entry)
 {
 	char original[ORIGINAL_NAME_BYTES];
@@ -56,7 +62,10 @@ static void warn_spectral_norm(struct parts *parts, const struct safetensors *co
 	}
 }
 
-/* Adds the FNV-1a hash of a tensor's middle. The sum does not depend on how the tensors are divided into files. */
+/*
+ * Adds the FNV-1a hash of a tensor's middle bytes to the part's checksum. Hashes are summed, so that the result does
+ * not depend on how the tensors are divided into files.
+ */
 static int sample_add(struct part *part, struct input_file *file, const struct safetensors_entry *entry,
 		      struct reason *reason)
 {
@@ -103,7 +112,7 @@ static bool is_repeat(const struct part *a, const struct part *b, bool do_steps_
 
 void merge_check_repeats(struct parts *parts)
 {
-	/* Checkpoints that are all of one step may be of several runs, so only their values show a repeat. */
+	/* If all checkpoints have the same step, they may come from different runs, so compare their values instead. */
 	const bool do_steps_differ = parts->items[0].step != parts->items[parts->count - 1].step;
 
 	for (uint32_t i = 1; i < parts->count && parts->items[i].checksum != 0; i++) {

@@ -7,10 +7,14 @@
 #include "client/stored/parts.h"
 
 /*
- * Checks one file of the part that was added last, and adds to the warnings of `parts`. is_sampled: also adds a few
- * bytes of each tensor to the part's checksum. STATUS_EMANIFEST for placeholders, and the codes of input_file_header.
+ * Checks one file of the checkpoint that was last added to `parts`, and adds warnings there. If `is_sampled` is set, it
+ * also hashes a few bytes of each tensor for merge_check_repeats. Returns 0, STATUS_EMANIFEST if the file has
+ * placeholders instead of weights, or an error from reading it.
  */
 int merge_check_file(struct parts *parts, const char *path, bool is_sampled, struct reason *reason);
 
-/* Warns about each sampled part that repeats another, as "last" and "best" do. The parts must be sorted and weighed. */
+/*
+ * Warns about each sampled checkpoint that duplicates another, as "last" and "best" often do. The parts must already be
+ * sorted and weighed.
+ */
 void merge_check_repeats(struct parts *parts);

@@ -43,7 +43,7 @@ static int tensor_compare(struct opened *newest, const struct safetensors_entry 
 	uint8_t ours[PIECE_BYTES], theirs[PIECE_BYTES];
 	int code = 0;
 
-	/* The sum itself refuses tensors that are missing or have another shape. */
+	/* A missing tensor or a different shape is reported later, by blend_write. */
 	if (!found || found->bytes != entry->bytes)
 		return 0;
 	for (uint64_t done = 0; done < entry->bytes && !code; done += PIECE_BYTES) {

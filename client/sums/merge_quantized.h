@@ -1,10 +1,12 @@
 /*
- * Finds quantized weights in the files of a merge. Integers are copied from the newest file and their scales are
- * averaged, which gives weights that mean nothing. That is right only for a frozen base, which all files share.
+ * Finds quantized weights in the files of a merge.
+ *
+ * A merge copies integers from the newest file but averages their scales, which gives meaningless weights. So quantized
+ * weights are accepted only if they are equal in all files, as those of a frozen base model are.
  */
 #pragma once
 
 #include "client/sums/blend.h"
 
-/* STATUS_EMANIFEST with a sentence if quantized weights differ between the inputs. Also the codes of input_file.h. */
+/* Returns 0 if all inputs have the same quantized weights or none, STATUS_EMANIFEST if they differ, or a read error. */
 int merge_quantized_check(const struct blend *blend, struct reason *reason);

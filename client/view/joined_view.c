@@ -1,5 +1,5 @@
 /*
- * See joined_view.h.
+ * Reads joined shards either from leases at daemons or from checkpoint files. See joined_view.h.
  */
 #include "client/view/joined_view.h"
 
@@ -18,16 +18,16 @@
 enum { PIECE_BYTES = 8 * 1024 * 1024 };
 
 struct joined_view {
-	struct emad_client *client; /* kept open, because the leases need its nodes */
+	struct emad_client *client; /* The view keeps the client open, because the leases use its connections. */
 	struct emad_view_info facts;
 	uint64_t data_offset;
 	struct warnings warnings;
 
-	/* Of daemons. */
+	/* These members are used if the shards come from daemons. */
 	struct node_leases leases;
 	struct join *join; /* owned */
 
-	/* Of state directories. */
+	/* These members are used if the shards come from state directories. */
 	struct stored_version stored;
 	struct joined_files *files; /* owned */
 };
@@ -67,7 +67,7 @@ static int directory_open(struct joined_view *joined, const struct request *requ
 	if (code)
 		return code;
 	code = joined_files_open(&stored->files, true, &joined->warnings, &joined->files, ret_contents, reason);
-	/* A running job has just deleted the checkpoint, so it has a newer one. */
+	/* If a file is missing, a running job has just replaced the checkpoint, and the caller can try again. */
 	if (code)
 		return code == -ENOENT ? STATUS_EREVOKED : code;
 	joined->facts = (struct emad_view_info){
@@ -189,7 +189,10 @@ int joined_view_copy(struct joined_view *joined, const struct safetensors *conte
 		memcpy(image.map, layout->header, layout->header_bytes);
 		code = tensors_copy(joined, contents, layout, image.map, reason);
 	}
-	/* A view without tensors is what an evaluator holds while it has the version written to disk. */
+	/*
+	 * A view without tensors keeps its leases, because an evaluator holds one while the daemons write the version
+	 * to disk.
+	 */
 	if (code == 0 && layout->tensor_count > 0) {
 		code = joined_view_verify(joined, reason);
 		sources_close(joined);

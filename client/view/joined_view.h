@@ -1,6 +1,6 @@
 /*
- * The source of a view whose client has several daemons, or state directories (connection/nodes.h): the joined shards
- * of one version. Its bytes are read when they are asked for.
+ * Supplies the data of a view whose client has several daemons or reads state directories (connection/nodes.h). It
+ * joins the shards of one version, and reads their bytes on demand.
  */
 #pragma once
 
@@ -8,30 +8,36 @@
 
 struct joined_view;
 
-/* request: for `view`. *ret_contents describes the joined file, and belongs to the caller. */
+/*
+ * Opens the version that a `view` request asks for. *ret_contents describes the joined file, and the caller destroys
+ * it. Returns 0, or the error from finding or joining the shards.
+ */
 int joined_view_open(struct emad_client *client, const struct request *request, int timeout_ms,
 		     struct joined_view **ret_joined, struct safetensors **ret_contents, struct reason *reason);
 void joined_view_close(struct joined_view *joined);
 
-/* Has no image. */
+/* Returns the version's step, decay and other metadata. The result does not point to an image. */
 const struct emad_view_info *joined_view_facts(const struct joined_view *joined);
 
-/* As emad_view_score: the first daemon's name for the version. */
+/* Returns what identifies the version in a score, as the first daemon knows it. See emad_view_score. */
 struct emad_score joined_view_identity(const struct joined_view *joined);
 
-/* As emad_view_warning. */
+/* Returns the warnings from opening the view, one per line, or "". */
 const char *joined_view_warning(const struct joined_view *joined);
 
-/* offset counts from the start of the joined file, and is past its header. */
+/*
+ * Reads tensor data. `offset` counts from the start of the joined file, and must lie past its header. Returns 0, or the
+ * error of a shard's file or daemon.
+ */
 int joined_view_read(struct joined_view *joined, uint64_t offset, void *bytes, size_t byte_count,
 		     struct reason *reason);
 
-/* As joined_files_verify. Daemons have verified their versions themselves. */
+/* Calls joined_files_verify if the shards are files. Returns 0 for daemons, which verify their own versions. */
 int joined_view_verify(struct joined_view *joined, struct reason *reason);
 
 /*
- * Makes an image of some tensors (chosen NULL: all) in memory. Unless there are none, the daemons then get their memory
- * back, and nothing more can be read.
+ * Copies the `chosen` tensors, or all if that is NULL, into a read-only image in memory. If it copies any, it then
+ * releases the leases and files, so nothing more can be read from `joined`. Returns 0 or an error.
  */
 int joined_view_copy(struct joined_view *joined, const struct safetensors *contents, const bool *chosen,
 		     struct remote_image *ret_image, struct reason *reason);

@@ -1,5 +1,5 @@
 /*
- * See node_archive.h.
+ * Searches each daemon's archived runs for the shard that matches the first daemon's. See node_archive.h.
  */
 #include "client/view/node_archive.h"
 
@@ -23,7 +23,7 @@ struct lookup {
 	const struct request *request;
 	int64_t deadline_ms;
 	struct node_name *names;
-	struct node_name model; /* without the run and the step */
+	struct node_name model; /* the name without "@run-ID" and "@STEP" */
 	const char *suffix;     /* "@STEP", or "" */
 	struct version first;
 };
@@ -57,7 +57,10 @@ static int version_read(const struct lookup *lookup, struct emad_client *node, c
 	return code;
 }
 
-/* Prefers a run that ends at the same step, because one launch may have abandoned steps several times. */
+/*
+ * Finds a daemon's archived run whose mark matches the first daemon's. It prefers one that ends at the same step,
+ * because one launch may have abandoned steps several times.
+ */
 static int name_find(struct emad_client *node, uint32_t index, void *context, struct reason *reason)
 {
 	const struct lookup *lookup = context;

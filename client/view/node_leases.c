@@ -1,5 +1,5 @@
 /*
- * See node_leases.h.
+ * Asks all daemons in rounds until their leases are of one step, and then chooses the shards. See node_leases.h.
  */
 #include "client/view/node_leases.h"
 
@@ -14,20 +14,22 @@
 
 enum {
 	ADVANCE_MS = 1000, /* how long to wait for a step that a daemon has not reached */
-	RENEW_MS = 2000,   /* a lease ends if it is not used, and a pipeline stage may have to wait long for its turn */
+	/* Idle leases are renewed this often, because they could expire while other nodes' shards are read. */
+	RENEW_MS = 2000,
 };
 
-/* The arrays are owned, and have an element for each daemon. */
+/* Holds the state of the search for a common step. It owns its arrays, which have an element for each daemon. */
 struct agreement {
 	struct emad_client *client;
 	struct node_name *names;
-	struct remote_lease **held;    /* NULL: the daemon does not have this stored version */
-	struct remote_lease **offered; /* by the round under way; they replace the others only if all daemons answer */
-	struct request request;        /* of that round */
-	int64_t deadline_ms;           /* likewise */
+	struct remote_lease **held; /* An element is NULL if that daemon does not have the version. */
+	/* The leases of the current round replace those in `held` only if all daemons succeed. */
+	struct remote_lease **offered;
+	struct request request; /* the request of the current round */
+	int64_t deadline_ms;    /* the deadline of the current round */
 };
 
-/* The daemons with the lowest and the highest step. */
+/* Records the lowest and the highest leased step, and which daemons have them. */
 struct spread {
 	uint32_t low_node, high_node;
 	uint64_t low, high;
@@ -53,7 +55,10 @@ static int lease_ask(struct emad_client *node, uint32_t index, void *context, st
 	request_set(&request, model, text_of(name));
 	request_set(&request, client, node->id);
 	code = remote_lease_open(node, &request, agreement->deadline_ms, &agreement->offered[index], reason);
-	/* A node that has joined the run later lacks its earlier best versions. The marks show whether it is needed. */
+	/*
+	 * A node that has joined the run later lacks the earlier best versions. Skip it here: shards_select fails if a
+	 * shard is really missing.
+	 */
 	if (code == STATUS_ENOMODEL && !held && node_name_is_kept(name)) {
 		name[0] = '\0';
 		return 0;
@@ -77,7 +82,10 @@ static int round_run(struct agreement *agreement, struct reason *reason)
 	return code;
 }
 
-/* Asks for exactly a step, or for that step at least. Returns 0 also if some daemon has no such version. */
+/*
+ * Asks all daemons for `step`, or also for a later one unless `is_exact` is set. If a daemon has no such version, it
+ * keeps the previous leases and still returns 0.
+ */
 static int step_ask(struct agreement *agreement, uint64_t step, bool is_exact, int timeout_ms, struct reason *reason)
 {
 	struct request *request = &agreement->request;
@@ -137,7 +145,10 @@ static int shard_read(const struct agreement *agreement, uint32_t index, struct 
 	return shard_init(ret_shard, url_of(agreement, index), contents, reason);
 }
 
-/* Different runs never come to a common step, so waiting would only hide the cause. */
+/*
+ * Fails if the daemons with the lowest and the highest step have different runs. Waiting would only turn that into a
+ * misleading timeout.
+ */
 static int runs_check(const struct agreement *agreement, const struct spread *spread, struct reason *reason)
 {
 	struct shard low, high;
@@ -153,6 +164,7 @@ static int advance_ms(int64_t deadline_ms)
 	return wait_left_ms(deadline_ms) < ADVANCE_MS ? wait_left_ms(deadline_ms) : ADVANCE_MS;
 }
 
+/* Replaces leases until all are of one step. Returns STATUS_ETIMEOUT if the deadline passes first. */
 static int steps_agree(struct agreement *agreement, int64_t deadline_ms, struct warnings *warnings,
 		       struct reason *reason)
 {
@@ -181,7 +193,9 @@ static int steps_agree(struct agreement *agreement, int64_t deadline_ms, struct 
 					  "step %" PRIu64 ". Use --from to look for an earlier one in their state "
 					  "directories",
 					  behind, spread.low, ahead, spread.high);
-		/* Training may be faster than these requests. Then all are asked for a step before it comes. */
+		/*
+		 * Training may advance faster than these requests, so ask all daemons for a step that is still to come.
+		 */
 		if (code == 0)
 			code = step_ask(agreement, spread.high + 2 * (before < spread.high ? spread.high - before : 1),
 					false, advance_ms(deadline_ms), reason);
@@ -222,7 +236,7 @@ static int shards_check(const struct shard *shards, uint32_t count, struct reaso
 	return 0;
 }
 
-/* Writes the indices of the shards that are read, and their number. */
+/* Chooses the shards to read. Writes their indices to `chosen`, and their number to *ret_count. */
 static int shards_select(const struct shard *shards, uint32_t count, uint32_t *chosen, uint32_t *ret_count,
 			 struct reason *reason)
 {
@@ -231,7 +245,7 @@ static int shards_select(const struct shard *shards, uint32_t count, uint32_t *c
 
 	if (code)
 		return code;
-	/* Without marks, as under DDP, nothing is known but the tensors, and the join takes each part once. */
+	/* If the versions are not marked as shards, as under DDP, choose them all. The join drops duplicates. */
 	if (shards->mark.node_count == 1) {
 		for (uint32_t i = 0; i < count; i++)
 			chosen[i] = i;
@@ -261,7 +275,7 @@ static void facts_take(struct node_leases *leases, const struct agreement *agree
 	}
 }
 
-/* Moves the leases that are needed out of the agreement. */
+/* Moves the leases of the chosen shards from `agreement` to `leases`. */
 static int leases_take(struct node_leases *leases, struct agreement *agreement, struct reason *reason)
 {
 	const uint32_t node_count = agreement->client->node_count;
@@ -321,7 +335,7 @@ int node_leases_open(struct node_leases *leases, struct emad_client *client, con
 		code = node_names_find(client, request, agreement.deadline_ms, agreement.names, reason);
 	if (code == 0)
 		code = round_run(&agreement, reason);
-	/* The time begins anew, because the first round may have waited for min_step, or for a disk. */
+	/* Restart the timeout, because the first round may have spent it waiting for min_step or for a disk. */
 	if (code == 0)
 		code = steps_agree(&agreement, wait_deadline(timeout_ms < 0 ? client->timeout_ms : timeout_ms),
 				   warnings, reason);
@@ -366,7 +380,7 @@ int node_leases_read(void *context, uint32_t index, uint64_t offset, void *bytes
 
 		if (now_ms - item->used_ms < RENEW_MS)
 			continue;
-		/* A lease that has ended matters only if its shard is read again. */
+		/* A small read renews the lease. Ignore a failure, which matters only if that shard is read again. */
 		item->used_ms = remote_lease_read(item->lease, 0, first, sizeof(first), NULL) ? INT64_MAX : now_ms;
 	}
 	return 0;

@@ -1,5 +1,5 @@
 /*
- * See shell_word.h.
+ * Quotes a word by the rules of the POSIX shell. See shell_word.h.
  */
 #include "proto/util/shell_word.h"
 

@@ -4,8 +4,11 @@
 #pragma once
 
 struct shell_word {
-	char text[512]; /* as long as a whole message */
+	char text[512]; /* A longer word is truncated, because it would not fit into a message. */
 };
 
-/* Adds quotes only if a shell needs them. It prefers double quotes, because messages put commands in single ones. */
+/*
+ * Returns `text`, in quotes if a shell needs them. It prefers double quotes, because messages put whole commands in
+ * single quotes.
+ */
 struct shell_word shell_word(const char *text);

@@ -1,5 +1,5 @@
 /*
- * See image_reader.h.
+ * Caches the blocks of a streamed view that are in use. See image_reader.h.
  */
 #include "client/emactl/files/image_reader.h"
 
@@ -22,7 +22,7 @@ static bool block_has(const struct image_block *block, uint64_t offset)
 	return offset >= block->offset && offset - block->offset < block->byte_count;
 }
 
-/* The index of the first block that ends after an offset. */
+/* Returns the index of the first block that ends after an offset. */
 static uint64_t block_find(const struct image_reader *reader, uint64_t offset)
 {
 	uint64_t low = 0, high = reader->block_count;

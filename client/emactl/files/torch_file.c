@@ -1,6 +1,8 @@
 /*
- * The other side is emad/_emactl.py. It prints lines of JSON: its progress, and at last an answer or an error. It
- * ignores SIGINT, and removes its temporary file on SIGTERM. See torch_file.h.
+ * Runs emad/_emactl.py in a child process. See torch_file.h.
+ *
+ * The child prints lines of JSON: its progress, and finally a result or an error. It ignores SIGINT, and removes its
+ * temporary file on SIGTERM.
  */
 #include "client/emactl/files/torch_file.h"
 
@@ -20,7 +22,10 @@ static bool is_torch_name(const char *path)
 	return name_ends(path, ".pt") || name_ends(path, ".pth") || name_ends(path, ".ckpt") || name_ends(path, ".bin");
 }
 
-/* Reads lines until the pipe ends or the user interrupts. Returns the last one that is no progress, or NULL. */
+/*
+ * Shows the child's progress until it closes the pipe or the user interrupts. Returns the last message that is not a
+ * progress report, or NULL.
+ */
 static json_t *lines_read(FILE *lines, struct file_progress *copying)
 {
 	struct pollfd readable = {.fd = fileno(lines), .events = POLLIN};
@@ -64,7 +69,8 @@ int torch_file_run(const char *const *words, size_t word_count, struct file_prog
 		foreign_file_close(&python);
 		return reason_set(reason, -ENOMEM, "not enough memory to start Python");
 	}
-	setvbuf(lines, NULL, _IONBF, 0); /* poll does not see lines that wait in a buffer */
+	/* The stream must be unbuffered, because poll(2) does not see lines that stdio has already read. */
+	setvbuf(lines, NULL, _IONBF, 0);
 	answer = lines_read(lines, copying);
 	code = file_progress_progress(copying, 0, 0) ? -ECANCELED : foreign_file_end(&python);
 	foreign_file_close(&python);

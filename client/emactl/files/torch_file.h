@@ -1,11 +1,8 @@
 /*
- * Files of torch.save, which only the Python package can merge or write.
+ * Lets commands write the format of torch.save, which needs the Python package.
  *
- * A command that writes a safetensors file gains names such as "best.pt" with three calls:
- *
- *     torch_file_check     before the work: PyTorch is there, if the name needs it
- *     torch_file_staged    the path to write the safetensors file to
- *     torch_file_finish    after that file was written: converts it, if the name needs that
+ * A command that writes safetensors supports an output such as "best.pt" with three calls. It calls torch_file_check
+ * before its work, writes to the path from torch_file_staged, and then calls torch_file_finish to convert that file.
  */
 #pragma once
 
@@ -19,21 +16,25 @@ struct torch_file_staged {
 	char path[PATH_MAX + 32];
 };
 
-/* Returns 0, or an exit status with the error printed. path may be NULL. */
+/*
+ * Checks that PyTorch is installed, if `path` names a PyTorch file. `path` may be NULL. Returns 0, or prints an error
+ * and returns an exit status.
+ */
 int torch_file_check(const struct emactl *emactl, const char *path);
 
-/* Returns the path itself, or a temporary one beside it if it ends as files of torch.save do. */
+/* Returns where to write the safetensors file: a temporary path if `path` names a PyTorch file, or else `path`. */
 struct torch_file_staged torch_file_staged(const char *path);
 
 /*
- * Returns 0, or an exit status with the error printed. The temporary file is removed in both cases. *file_bytes becomes
- * the size of a converted file; file_bytes may be NULL.
+ * If `path` names a PyTorch file, converts the temporary file to it, and stores the size in *file_bytes unless that is
+ * NULL. The temporary file is removed even on failure. Returns 0, or prints an error and returns an exit status.
  */
 int torch_file_finish(const struct emactl *emactl, const char *path, uint64_t *file_bytes);
 
 /*
- * Runs a module of the package, and shows its progress. words: as for foreign_file_start. Returns 0 and its answer, or
- * a code with a sentence: the module's own, -ECANCELED after an interrupt, -EOPNOTSUPP if a package is missing.
+ * Runs a module of the Python package with the arguments `words` (see foreign_file_start), and shows its progress.
+ * Returns 0 and sets *ret_answer, which the caller frees. Otherwise it returns the module's own error, -ECANCELED after
+ * an interrupt, or -EOPNOTSUPP if a Python package is missing.
  */
 int torch_file_run(const char *const *words, size_t word_count, struct file_progress *copying, json_t **ret_answer,
 		   struct reason *reason);

@@ -1,6 +1,8 @@
 /*
- * The package answers with the steps that it found. emad_merge_plan makes the same report of them here as it did there.
- * See torch_merge.h.
+ * Runs a merge in Python, and builds its report. See torch_merge.h.
+ *
+ * Python returns the steps of the checkpoints. Both sides pass them to emad_merge_plan, so the report has the order and
+ * the weights that Python has used.
  */
 #include "client/emactl/files/torch_merge.h"
 
@@ -35,7 +37,10 @@ bool torch_merge_is(const char *const *paths, size_t path_count)
 	return false;
 }
 
-/* If steps restart in each epoch, the plan was made from ranks. The report shows the steps that the files have. */
+/*
+ * Puts the files' own steps into the report. If steps restart in each epoch, the plan was made from the files'
+ * positions in the order instead.
+ */
 static void steps_restore(struct emad_sum *sum, const json_t *shown)
 {
 	struct emad_sum_part *parts = (struct emad_sum_part *)(uintptr_t)sum->parts;

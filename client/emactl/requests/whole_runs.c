@@ -1,5 +1,5 @@
 /*
- * See whole_runs.h.
+ * Adds what the other nodes have stored to the answers of the local daemon. See whole_runs.h.
  */
 #include "client/emactl/requests/whole_runs.h"
 
@@ -52,13 +52,16 @@ static void model_measure(const struct shared_home *home, json_t *row)
 	shard_files_finish(&version.files);
 }
 
-/* copies: the rows of the name's copies, or NULL. */
+/* Adds the disk usage of the other nodes to a row. `copies` has the rows of the run's DDP copies, or is NULL. */
 static void disk_measure(const struct shared_home *home, json_t *row, const json_t *copies)
 {
 	const uint64_t own_archived = (uint64_t)json_integer_value(json_object_get(row, "aside_bytes"));
 	struct stored_usage usage = {.bytes = 0};
 
-	/* The daemon knows better which of its own files are archived. They are scanned because copies link to them. */
+	/*
+	 * Copies have hard links to the run's own files, so scan those first to count each file once. Their sizes are
+	 * then taken from the daemon, which knows which are archived.
+	 */
 	if (copies)
 		stored_usage_add(&usage, home->path, name_of(row));
 	usage.bytes = (uint64_t)json_integer_value(json_object_get(row, "disk_bytes"));
@@ -72,7 +75,7 @@ static void disk_measure(const struct shared_home *home, json_t *row, const json
 	stored_usage_finish(&usage);
 }
 
-/* Takes the rows of copies out of `rows`, and returns arrays of them by the names of their runs. */
+/* Removes the rows of DDP copies from `rows`. Returns an object that maps a run's name to its copies' rows. */
 static json_t *copies_take(const struct shared_home *home, json_t *rows, const char *only)
 {
 	char original[MODEL_NAME_BYTES_MAX + 1];

@@ -6,19 +6,19 @@
 #include "client/emactl/emactl.h"
 
 /*
- * As emad_list_json, but each such run has one row, with the size of all nodes' files and of the whole model. If `only`
- * is not NULL, the other names' rows stay as they are.
+ * Works like emad_list_json, but gives a multi-node run one row, with the disk usage of all nodes and the size of the
+ * whole model. If `only` is not NULL, it changes only the row of that name.
  */
 int whole_runs_list(struct emad_client *client, const char *only, int timeout_ms, char **ret_json);
 
-/* As emad_scores_json, with the scores of all nodes. */
+/* Works like emad_scores_json, but includes the scores that the other nodes have stored. */
 int whole_runs_scores(struct emad_client *client, const char *model, int timeout_ms, char **ret_json);
 
 /*
- * Replaces *client by one of the state directories, if the daemon has only a shard of this version and they have the
- * others. Returns 0, or an exit status with the error printed.
+ * Replaces *client with a client that reads the state directories, if the daemon has only one shard of the version.
+ * Returns 0, or prints an error and returns an exit status.
  */
 int whole_runs_reopen(const struct emactl *emactl, const char *model, struct emad_client **client);
 
-/* After a command has not found its model: points to --from if subdirectories of the state directory have it. */
+/* Suggests --from if a command has not found its model, but subdirectories of the state directory have it. */
 void whole_runs_note(const struct emactl *emactl);

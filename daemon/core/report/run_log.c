@@ -1,5 +1,5 @@
 /*
- * See run_log.h.
+ * Writes the log lines about the start and the end of a run. See run_log.h.
  */
 #include "daemon/core/report/run_log.h"
 
@@ -18,7 +18,7 @@ static struct event event_of(const struct model *model, uint32_t rank, uint64_t 
 	};
 }
 
-/* The last pushes of a trainer that has just left may still be queued, so the EMA's own step can be behind. */
+/* Returns the last step that a rank has pushed. The EMA's own step may be lower, because pushes can still be queued. */
 static uint64_t last_step(const struct model *model, uint32_t rank)
 {
 	uint64_t step;
@@ -32,7 +32,10 @@ void run_log_update(const struct service *service, struct model *model)
 	bool is_first = false;
 	struct event about;
 
-	/* Neither the initial weights nor a loaded state show that the job trains. */
+	/*
+	 * Ignore the push of the initial weights or of a loaded state, because a job that only evaluates sends those
+	 * too.
+	 */
 	if (!newest || model->update.enclosure.seeds)
 		return;
 	for (uint32_t r = 0; r < model->world; r++) {
@@ -61,7 +64,7 @@ void run_log_departure(const struct service *service, const struct model *model,
 	const struct trainer *trainer = &model->ranks[rank].trainer;
 	struct event about;
 
-	/* A daemon that stops closes all connections itself. */
+	/* During shutdown the daemon closes the connections itself, so no trainer is lost. */
 	if (!trainer->has_updated || trainer->has_finished || service->stopping)
 		return;
 	about = event_of(model, rank, last_step(model, rank));

@@ -13,11 +13,11 @@
 struct model;
 struct service;
 
-/* Call it whenever an update has begun. It logs only the first one after a registration. */
+/* Logs "started" or "resumed" at the first update after a registration. Call it whenever an update begins. */
 void run_log_update(const struct service *service, struct model *model);
 
-/* Call it when the trainers of all ranks have closed the run. */
+/* Logs that the run has finished. Call it when the trainers of all ranks have closed the run. */
 void run_log_finished(const struct service *service, const struct model *model);
 
-/* Call it when the trainer of a rank is gone. It logs nothing if that trainer has finished, or has made no update. */
+/* Logs that a rank's trainer has disconnected, unless it had finished or had made no update. */
 void run_log_departure(const struct service *service, const struct model *model, uint32_t rank);

@@ -1,5 +1,5 @@
 /*
- * Exposes the steps of emad_merge that emactl also needs to merge directories.
+ * The part of emad_merge that emactl shares to merge directories.
  */
 #pragma once
 
@@ -10,24 +10,22 @@
 #define MERGE_RATIO_NAME "weights"
 #define MERGE_RATIO_PREFIX MERGE_RATIO_NAME ":"
 
-/* Says where the result of a merge is written, and by which function. */
+/* Where a merge goes. */
 struct merge_output {
-	const char *path; /* If this is NULL, nothing is written. */
+	const char *path; /* NULL: nothing is written */
 	blend_writer *write;
 };
 
-/*
- * Sorts and weighs the checkpoints in `parts`, which must not be empty, and writes their weighted mean with
- * output.write. The options, the report and the errors are those of emad_merge.
- */
+/* Sorts and weighs at least one checkpoint, and has their sum written. Options, report and codes are those of
+ * emad_merge. */
 int merge_parts(struct parts *parts, struct merge_output output, const struct emad_merge_options *options,
 		struct emad_sum **ret_sum, struct reason *reason);
 
-/* Works like blend_write, but returns STATUS_EMANIFEST if the inputs have quantized weights that differ. */
+/* As blend_write, and refuses quantized weights that differ between the inputs: STATUS_EMANIFEST. */
 blend_writer merge_write;
 
-/* Returns whether the paths differ only in numbers, so that none is an alias such as "last". */
+/* Whether the paths differ only in numbers, so that none is an alias such as "last". */
 bool merge_is_series(const char *const *paths, size_t path_count);
 
-/* Returns whether the order of a merge follows from steps or numbered paths, rather than from the arguments alone. */
+/* Whether steps or numbers in the paths have decided the order of a merge, and not only the caller. */
 bool merge_is_ordered(const struct emad_sum *sum);

@@ -6,6 +6,7 @@ It executes requests. The decisions are made in resume/.
 from __future__ import annotations
 
 import contextlib
+import functools
 import threading
 import time
 import weakref
@@ -351,7 +352,8 @@ class Session:
         for profile, seed in seeds.items():
             boxes = boxes_in({name: value for name, value in seed.values.items() if name not in self.topology.further})
             is_double = any(self.topology.gather("the dtype", any(box.dtype is torch.float64 for box in boxes)))
-            self.topology.together(lambda: self._seed(profile, seed, step, is_double), "load its shard of the EMA")  # noqa: B023
+            load = functools.partial(self._seed, profile, seed, step, is_double)
+            self.topology.together(load, "load its shard of the EMA")
 
     def bring_back(self, run: str | None) -> None:
         """Makes an archived run the current one. This is a collective: all ranks must call it.

@@ -523,6 +523,10 @@ const struct command COMMAND_TUNE = {
 		"\nOne candidate is on disk at a time, in a directory emad-tune-* that is removed at the end. If the search is\n"
 		"interrupted, the same command resumes it, as long as the snapshots are the same. It then evaluates the best\n"
 		"trial again, and starts afresh if the value is clearly another.\n"
+		"\nFor a language model, evaluate a Hugging Face directory:\n"
+		"  emactl tune run42/net --score hellaswag/acc_norm \\\n"
+		"    --like ~/models/Qwen3-0.6B -o tuned \\\n"
+		"    -x 'lm_eval --model_args pretrained={dir} --tasks hellaswag'\n"
 		"\n--from DIR needs no daemon. DIR has the snapshots, or is a state directory, or the parent of all nodes'\n"
 		"state directories. A sharded model needs that parent, including the nodes that have left the run.\n"
 		"\nJSON: one object: model, score, lower, step, snapshots, best and trials (std, decay, error, value; null: the\n"
@@ -531,9 +535,7 @@ const struct command COMMAND_TUNE = {
 		"best score: profile, step, value, model, is_better, tune_step; null: it has none).\n",
 	.options = TUNE_OPTIONS,
 	.examples = "  emactl tune run42/net --score fid --exec 'python3 evaluate.py {file}' -o tuned.safetensors\n"
-		    "  emactl tune run42/net --score accuracy=max -x 'python3 evaluate.py {file}' --trials 20 --step 80000\n"
-		    "  emactl tune run42/net --score hellaswag/acc_norm --like ~/models/Qwen3-0.6B -o tuned \\\n"
-		    "    -x 'lm_eval --model_args pretrained={dir} --tasks hellaswag'\n",
+		    "  emactl tune run42/net --score accuracy=max -x 'python3 evaluate.py {file}' --trials 20 --step 80000\n",
 	.exits = "  0   the search has ended\n"
 		 "  1   every evaluation failed, or the first one printed only other metrics\n"
 		 "  64  the command line is wrong\n"

@@ -97,7 +97,8 @@ int emad_rollback(struct emad_client *client, const char *model, uint64_t step, 
 	int code = client_check(client, &reason);
 
 	if (code == 0 && flags & ~known)
-		code = reason_set(&reason, STATUS_EARGUMENT, "flags are %#x, of which only %#x are known", flags, known);
+		code = reason_set(&reason, STATUS_EARGUMENT,
+		                  "the flags %#x contain unknown bits: the valid bits are %#x", flags, known);
 	if (code == 0 && flags & EMAD_ROLLBACK_ASIDE && flags != EMAD_ROLLBACK_ASIDE)
 		code = reason_set(&reason, STATUS_EARGUMENT,
 		                  "an archived run cannot be restored with dry_run or before_change: omit that option");

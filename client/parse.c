@@ -60,7 +60,8 @@ int emad_profile_decay(const char *profile, uint64_t update, double *ret_decay)
 	if (!profile || !ret_decay)
 		code = reason_set(&reason, STATUS_EARGUMENT, "%s is NULL", profile ? "the result" : "profile");
 	else if (update == 0)
-		code = reason_set(&reason, STATUS_EARGUMENT, "updates are counted from 1");
+		code = reason_set(&reason, STATUS_EARGUMENT,
+				  "the update number must not be 0: updates are counted from 1");
 	else
 		code = profile_parse(profile, strlen(profile), &parsed, &reason);
 	for (int32_t rule = -1; code == 0 && rule < (int32_t)parsed.rule_count; rule++) {
@@ -88,7 +89,7 @@ int emad_profile_dtype(const char *profile, const char *name, int dtype, uint32_
 	int code;
 
 	if (!profile || !name || !ret_dtype || (unsigned)dtype >= DTYPE_COUNT)
-		code = reason_set(&reason, STATUS_EARGUMENT, "an argument is NULL, or there is no dtype %d", dtype);
+		code = reason_set(&reason, STATUS_EARGUMENT, "an argument is NULL, or %d is not a valid dtype", dtype);
 	else if ((code = tensor_name_check(name, strlen(name), &reason)) == 0)
 		code = profile_parse(profile, strlen(profile), &parsed, &reason);
 	if (code)

@@ -88,7 +88,8 @@ static int attach_poll(int connection, short events, int64_t deadline_ms, struct
 		if (count < 0 && errno != EINTR)
 			return reason_set(reason, -errno, "cannot wait for the daemon: %s", strerrordesc_np(errno));
 		if (wait_left_ms(deadline_ms) == 0)
-			return reason_set(reason, STATUS_ETIMEOUT, "the daemon did not answer in time");
+			return reason_set(reason, STATUS_ETIMEOUT,
+			                  "the daemon did not answer in time: try again, or run 'emactl doctor'");
 	}
 }
 
@@ -181,7 +182,9 @@ static int attach_receive(int connection, int64_t deadline_ms, struct attach_ans
 			return reason_set(reason, -EMFILE,
 			                  "the daemon's file descriptor could not be received: raise the limit of open files "
 			                  "(ulimit -n), or close views");
-		return reason_set(reason, STATUS_EPROTOCOL, "the daemon's answer is longer than %d bytes",
+		return reason_set(reason, STATUS_EPROTOCOL,
+		                  "the daemon's answer is longer than %d bytes. Check the installation with 'emactl "
+		                  "doctor'",
 		                  ATTACH_REPLY_BYTES_MAX);
 	}
 	answer->count = (size_t)count;

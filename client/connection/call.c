@@ -82,8 +82,8 @@ static int call_limits_check(const struct emad_client *client, size_t header_byt
 
 	if (header_bytes > header_bytes_max)
 		return reason_set(reason, STATUS_ELIMIT,
-		                  "the request's header has %zu bytes, the daemon reads at most %" PRIu64
-		                  ": shorten attributes or profiles",
+		                  "the request's header has %zu bytes, but the daemon reads at most %" PRIu64 ": "
+		                  "shorten the attributes or profiles that you pass",
 		                  header_bytes, header_bytes_max);
 	if (body_bytes > body_bytes_max)
 		return reason_set(reason, STATUS_ELIMIT,
@@ -109,7 +109,9 @@ static int answer_decode(struct client_answer *answer, const uint8_t *bytes, siz
 	if (code)
 		return code;
 	if (!(answer->reply.present & REPLY_HAS(status)) || answer->reply.status > 0 || answer->reply.status < -20000)
-		return reason_set(reason, STATUS_EPROTOCOL, "invalid reply from the daemon: it has no valid status");
+		return reason_set(reason, STATUS_EPROTOCOL,
+		                  "invalid reply from the daemon: it has no valid status. Check the installation "
+		                  "with 'emactl doctor'");
 	return 0;
 }
 

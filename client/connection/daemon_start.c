@@ -131,7 +131,8 @@ static int turn_take(const struct own_daemon *own, struct start_wait *wait, int 
 	while (filesystem_lock(fd, LOCK_EX | LOCK_NB) != 0) {
 		code = wait_left_ms(wait->deadline_ms) > 0
 			? start_wait_pause(wait, reason)
-			: reason_set(reason, STATUS_ETIMEOUT, "another process is still starting the daemon at %s", own->socket_path);
+			: reason_set(reason, STATUS_ETIMEOUT,
+			             "another process is still starting the daemon at %s: try again", own->socket_path);
 		if (code) {
 			close(fd);
 			return code;

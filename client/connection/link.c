@@ -56,7 +56,7 @@ static int link_threads_check(struct reason *reason)
 		                  "can create only %" PRIu32 " (%s): raise the limit on %stasks (ulimit -u, docker run --pids-limit)",
 		                  count, made_count, strerror(-code),
 		                  getrlimit(RLIMIT_AS, &memory) == 0 && memory.rlim_cur != RLIM_INFINITY
-		                          ? "memory (ulimit -v) or that on " : "");
+		                          ? "memory (ulimit -v) or on " : "");
 	atomic_store(&passed, true);
 	return 0;
 }

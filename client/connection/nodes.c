@@ -35,11 +35,12 @@ int nodes_refuse(const struct emad_client *client, struct reason *reason)
 	if (client->directory)
 		return reason_set(
 			reason, STATUS_EARGUMENT,
-			"this needs a daemon: only export, scores, posthoc and tune can read a state directory");
+			"this operation needs a daemon: only export, scores, posthoc and tune can read a state "
+			"directory");
 	return reason_set(
 		reason, STATUS_EARGUMENT,
-		"this takes one daemon, not a list: run it once for each daemon. Only export, watch, get, diff, "
-		"scores and publish accept a list; posthoc and tune take --from");
+		"this operation takes one daemon, not a list: run it once for each daemon. Only export, watch, get, "
+		"diff, scores and publish accept a list; posthoc and tune take --from");
 }
 
 int node_failure(const struct emad_client *node, int code, const struct reason *cause, struct reason *reason)

@@ -231,7 +231,9 @@ int own_daemon_find_node(uint32_t node, struct own_daemon *ret_own, struct reaso
 		const size_t used = strlen(ret_own->state_dir), room = sizeof(ret_own->state_dir) - used;
 
 		if ((size_t)snprintf(ret_own->state_dir + used, room, "/" USER_NODE_DIRECTORY "%" PRIu32, node) >= room)
-			return reason_set(reason, -ENAMETOOLONG, "the path of the state directory is too long");
+			return reason_set(reason, -ENAMETOOLONG,
+			                  "the path of the state directory is too long: set EMAD_STATE_DIR to a "
+			                  "shorter one");
 		sockets_name(ret_own);
 	}
 	job_daemon_choose(ret_own, true);

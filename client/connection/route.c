@@ -115,7 +115,9 @@ int route_source_check(struct emad_client *client, const struct request *request
 	if (!neighbour && neighbour_of_model(client->address->runtime_dir, source.model, &holder) &&
 	    holder.pid == source.neighbour.pid)
 		return reason_set(reason, STATUS_EAWAY,
-				  "the job that trains '%s' is suspended, and has no checkpoint yet", source.model);
+				  "the job that trains '%s' is suspended, and has no checkpoint yet: try again when "
+				  "that job continues",
+				  source.model);
 	own_daemon_move(&own, source.neighbour.runtime_dir);
 	if (own_daemon_pid(&own) == source.neighbour.pid)
 		return 0;

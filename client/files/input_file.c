@@ -69,7 +69,9 @@ static int file_again(struct input_file *file, struct reason *reason)
 	    facts.st_mtim.tv_nsec == file->changed.tv_nsec)
 		return 0;
 	file_let_go(file);
-	return reason_set(reason, STATUS_ECORRUPT, "%s: it was changed while it was read", input_file_name(file->path));
+	return reason_set(reason, STATUS_ECORRUPT,
+	                  "%s: the file was changed while it was read: try again when it is completely written",
+	                  input_file_name(file->path));
 }
 
 int input_file_open(const char *path, bool is_kept, struct input_file *ret_file, struct reason *reason)

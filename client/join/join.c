@@ -217,8 +217,9 @@ static int boxes_locate(const struct planner *planner, const struct group *group
 		entry_locate(planner, entry, &boxes[i], shape);
 		if (!is_same_type || memcmp(shape, ret_shape, sizeof(shape)) != 0)
 			return reason_set(reason, STATUS_EMANIFEST,
-					  "%s has tensor '%.*s' with another dtype or shape than %s", shard,
-					  sentence_name_bytes(entry->name), entry->name,
+					  "%s has tensor '%.*s' with another dtype or shape than %s, so these shards "
+					  "cannot be joined",
+					  shard, sentence_name_bytes(entry->name), entry->name,
 					  planner->shards[group->pieces->shard].name);
 	}
 	return 0;
@@ -300,7 +301,9 @@ static int tensor_add(struct planner *planner, const struct group *group, struct
 	if (code == 0 && tensor->bytes > 0)
 		code = boxes_cover(boxes, group->count, shape, row->dimension_count, is_needed);
 	if (code == -ENOENT)
-		code = reason_set(reason, STATUS_EMANIFEST, "a part of tensor '%.*s' is in none of the shards",
+		code = reason_set(reason, STATUS_EMANIFEST,
+				  "a part of tensor '%.*s' is in none of the shards, so the whole model cannot be "
+				  "assembled",
 				  sentence_name_bytes(row->name), row->name);
 	if (code == -E2BIG)
 		code = reason_set(reason, STATUS_ELIMIT, "cannot join tensor '%.*s': too many of its shards overlap",

@@ -148,7 +148,9 @@ int join_read(const struct join *join, uint64_t offset, void *bytes, size_t byte
 	int code = 0;
 
 	if (offset > join->data_bytes || byte_count > join->data_bytes - offset)
-		return reason_set(reason, STATUS_EINTERNAL, "a read goes beyond the end of the joined model");
+		return reason_set(reason, STATUS_EINTERNAL,
+				  "internal error: a read goes beyond the end of the model that was joined from "
+				  "shards");
 	for (uint64_t i = tensor_find(join, offset); offset < end && code == 0; i++) {
 		const struct join_tensor *tensor = &join->tensors[i];
 

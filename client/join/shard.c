@@ -109,7 +109,8 @@ bool shard_marks_match(const struct shard_mark *one, const struct shard_mark *ot
 int shards_mismatch(const struct shard *one, const struct shard *other, struct reason *reason)
 {
 	if (one->mark.run != other->mark.run)
-		return reason_set(reason, STATUS_EMANIFEST, "%s has a shard of a different run than %s", other->name,
+		return reason_set(reason, STATUS_EMANIFEST,
+				  "%s has a shard of a different run than %s, so the two cannot be joined", other->name,
 				  one->name);
 	return reason_set(reason, STATUS_EMANIFEST,
 			  "the shards in %s and %s cannot be joined: two jobs have continued this run separately",

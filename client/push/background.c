@@ -265,7 +265,9 @@ int background_begin(struct background *background, const struct background_push
 	pthread_mutex_lock(&background->lock);
 	code = failure_take(background, reason);
 	if (code == 0 && background->count == sizeof(background->pushes) / sizeof(background->pushes[0]))
-		code = reason_set(reason, STATUS_EBUSY, "%u pushes are in progress", background->count);
+		code = reason_set(reason, STATUS_EBUSY,
+		                  "%u pushes are in progress: wait for one to finish before sending more weights",
+		                  background->count);
 	if (code == 0)
 		push_add(background, push);
 	pthread_mutex_unlock(&background->lock);
@@ -322,7 +324,7 @@ int background_await(struct background *background, int64_t deadline_ms, struct 
 	if (background->is_stalled && !stall_retry(background, deadline_ms))
 		code = reason_set(reason, STATUS_EBUSY, "%s", background->reason.text);
 	else if (!background_wait(background, false, deadline_ms))
-		code = reason_set(reason, STATUS_ETIMEOUT, "a push is still in progress");
+		code = reason_set(reason, STATUS_ETIMEOUT, "a push is still in progress: wait for it to finish");
 	pthread_mutex_unlock(&background->lock);
 	return code;
 }
@@ -347,7 +349,9 @@ static int wait_and_take(struct background *background, bool until_copied, bool 
 	if (!background_wait(background, until_copied, deadline_ms))
 		code = reason_set(reason, STATUS_ETIMEOUT,
 		                  until_copied ? "the values of step %" PRIu64 " are still being copied: do not change them yet"
-		                               : "the push of step %" PRIu64 " is still in progress", background->pushes[0].push.step);
+		                               :
+		                               "the push of step %" PRIu64 " is still in progress: wait for it to "
+		                               "finish", background->pushes[0].push.step);
 	else if (takes_failure)
 		code = failure_take(background, reason);
 	pthread_mutex_unlock(&background->lock);

@@ -143,7 +143,8 @@ static int claim_register(struct registration *registration, int64_t deadline_ms
 	registration->mismatch = code && reason ? mismatch_of(&answer.reply, reason->text) : NULL;
 	if (code == 0 && !(answer.reply.present & REPLY_HAS(epoch)))
 		code = reason_set(reason, STATUS_EPROTOCOL,
-		                  "invalid reply from the daemon: the registration has no epoch");
+		                  "invalid reply from the daemon: it did not number this trainer's registration. "
+		                  "Check the installation with 'emactl doctor'");
 	if (code == 0)
 		registered(registration, &answer.reply);
 	client_answer_finish(&answer);
@@ -163,7 +164,8 @@ static int attach_ask(struct emad_client *client, int connection, const struct r
 	code = client_answer_code(ret_answer, reason);
 	if (code == 0 && ret_answer->fd < 0)
 		code = reason_set(reason, STATUS_EPROTOCOL,
-		                  "invalid reply from the daemon: it sent no file descriptor for the shared memory");
+		                  "invalid reply from the daemon: it sent no file descriptor for the shared memory. "
+		                  "Check the installation with 'emactl doctor'");
 	if (code)
 		client_answer_finish(ret_answer);
 	return code;
@@ -278,8 +280,8 @@ int claim_keep(struct registration *registration, int64_t deadline_ms, struct re
 
 	if (registration->claim == FENCED)
 		return reason_set(reason, STATUS_EFENCED,
-		                  "another trainer has taken over model '%s' rank %u, so this one (registration "
-		                  "%" PRIu64 ") can no longer push: give each job its own name",
+		                  "another trainer has taken over model '%s' rank %u, so this trainer (registration "
+		                  "%" PRIu64 ") can no longer update the EMA: give each job its own name",
 		                  registration->model, registration->rank, registration->epoch);
 	if (claim_stands(registration))
 		return 0;
@@ -367,8 +369,8 @@ int claim_reserve(struct registration *registration, int64_t until_ms, uint32_t 
 	stage = answer.reply.stage;
 	if (code == 0 && (!(answer.reply.present & REPLY_HAS(stage)) || stage >= STAGE_COUNT_MAX))
 		code = reason_set(reason, STATUS_EPROTOCOL,
-		                  "invalid reply from the daemon: it offers staging buffer %" PRIu64 ", but a rank "
-		                  "has at most %d",
+		                  "invalid reply from the daemon: it offers buffer %" PRIu64 " for the weights, but "
+		                  "a rank has at most %d buffers. Check the installation with 'emactl doctor'",
 		                  stage, STAGE_COUNT_MAX);
 	client_answer_finish(&answer);
 	if (code == STATUS_ETIMEOUT || code == STATUS_EBUSY)

@@ -56,11 +56,13 @@ static int answer_read(const struct push *push, const struct client_answer *answ
 
 	if (code == 0 && !outcome_parse(answer->reply.outcome, &outcome))
 		code = reason_set(reason, STATUS_EPROTOCOL,
-		                  "invalid reply from the daemon: the push has an unknown outcome");
+		                  "invalid reply from the daemon: the update has an unknown outcome. Check the "
+		                  "installation with 'emactl doctor'");
 	if (code == STATUS_EVERSION && push->enclosure && push->enclosure->weight > 0)
 		code = reason_set(reason, STATUS_EVERSION,
-		                  "step %" PRIu64 " has a weight of %g, but this daemon is too old for weights: upgrade it to this "
-		                  "library's version and restart it", push->step, push->enclosure->weight);
+		                  "step %" PRIu64 " has a weight of %g, but this daemon is too old for weighted "
+		                  "updates: upgrade it to this library's version and restart it",
+		                  push->step, push->enclosure->weight);
 	if (code)
 		return code;
 	*ret_result = (struct emad_push_result){
@@ -232,7 +234,7 @@ static int claim_compare(struct emad_trainer *trainer, struct reason *reason)
 		push->state = PUSH_FILLED;
 	else if (push->state == PUSH_FILLED)
 		return reason_set(reason, STATUS_EPROTOCOL,
-		                  "no staging buffer is free after the daemon's restart: try again");
+		                  "no buffer for sending the weights is free after the daemon's restart: try again");
 	else
 		drop(trainer);
 	if (is_new) {

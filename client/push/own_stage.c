@@ -27,7 +27,9 @@ static int stages_map(const struct stages *stages, uint64_t stage_bytes, struct 
 	void *bytes = mremap(map->bytes, 0, map->segment_bytes, MREMAP_MAYMOVE);
 
 	if (bytes == MAP_FAILED)
-		return reason_set(reason, -errno, "cannot remap %" PRIu64 " bytes of staging buffers: %s",
+		return reason_set(reason, -errno,
+		                  "cannot remap %" PRIu64 " bytes of shared memory for sending the weights: %s. "
+		                  "Check free memory and 'ulimit -v'",
 		                  map->segment_bytes, strerrordesc_np(errno));
 	*ret_stages = (struct emad_stages){
 		.memory = (uint8_t *)bytes + LAYOUT_PAGE_BYTES,
@@ -86,8 +88,8 @@ static int stage_take(struct emad_trainer *trainer, const struct emad_stages *gi
 	uint32_t stage;
 	int code = stages_take(stages, given->number, &stage)
 	                   ? 0 : reason_set(reason, STATUS_EBUSY,
-	                                    "all staging buffers are in use: wait for the daemon to average an "
-	                                    "earlier push");
+	                                    "all buffers for sending the weights are in use: wait for the daemon to "
+	                                    "average an earlier update");
 
 	if (code && timeout_ms != 0 && stages_are_of(stages, given->number) && !stages_are_taken(stages)) {
 		code = stage_await(trainer, wait_deadline(client_timeout(trainer->client, timeout_ms)), &stage, reason);
@@ -96,7 +98,7 @@ static int stage_take(struct emad_trainer *trainer, const struct emad_stages *gi
 	}
 	if ((code == 0 || code == STATUS_EBUSY) && !stages_are_of(stages, given->number))
 		return reason_set(reason, STATUS_EREVOKED,
-		                  "the daemon has restarted with new staging buffers: map them again");
+		                  "the daemon has restarted with new buffers for the weights: map them again");
 	if (code == 0)
 		*ret_stage = stage;
 	return code;
@@ -124,10 +126,12 @@ static int taken_check(struct emad_trainer *trainer, const struct emad_stages *g
 	if (!given)
 		return reason_set(reason, STATUS_EARGUMENT, "stages is NULL");
 	if (!given->memory || stage >= given->count || given->stage_bytes != trainer->fill.stage_bytes)
-		return reason_set(reason, STATUS_EARGUMENT, "staging buffer %u does not belong to this trainer", stage);
+		return reason_set(reason, STATUS_EARGUMENT,
+		                  "cannot send the weights: buffer %u does not belong to this trainer", stage);
 	if (!stages_took(&trainer->registration.stages, given->number, stage))
 		return reason_set(reason, STATUS_EARGUMENT,
-		                  "staging buffer %u was not taken by this trainer: take it before writing to it",
+		                  "cannot send the weights: buffer %u was not taken by this trainer; take it before "
+		                  "writing to it",
 		                  stage);
 	return 0;
 }

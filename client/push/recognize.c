@@ -162,7 +162,7 @@ int emad_checksum_terms(struct emad_trainer *trainer, uint32_t tensor, uint64_t 
 	if (code == 0 && (!ret_indices || !ret_factors || !ret_count))
 		code = reason_set(&reason, STATUS_EARGUMENT, "ret_indices, ret_factors or ret_count is NULL");
 	else if (code == 0 && tensor >= trainer->registration.manifest->tensor_count)
-		code = reason_set(&reason, STATUS_EARGUMENT, "the model has no tensor %u", tensor);
+		code = reason_set(&reason, STATUS_EARGUMENT, "the model has no tensor with index %u", tensor);
 	else if (code == 0)
 		*ret_count = weights_sum_terms(trainer->registration.manifest, tensor, ret_indices, ret_factors);
 	return error_report(code, &reason);

@@ -23,7 +23,9 @@ static int stages_make(struct registration *registration, struct reason *reason)
 		return -EOVERFLOW;
 	map.bytes = mmap(NULL, map.segment_bytes, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
 	if (map.bytes == MAP_FAILED)
-		return reason_set(reason, -errno, "cannot allocate %" PRIu64 " bytes for sending the weights: %s",
+		return reason_set(reason, -errno,
+		                  "cannot allocate %" PRIu64 " bytes for sending the weights: %s. Free some host "
+		                  "memory",
 		                  map.segment_bytes, strerrordesc_np(errno));
 	stages_replace(&registration->stages, &map, registration->manifest->stage_bytes);
 	return 0;

@@ -41,14 +41,15 @@ static int stage_map_check(struct stage_map *map, const struct manifest *manifes
 	map->stage_stride = header->stage_stride;
 	if (header->stage_bytes != manifest->stage_bytes)
 		return reason_set(reason, STATUS_ECORRUPT,
-		                  "the daemon's staging buffer has %" PRIu64 " bytes, but the tensors need %" PRIu64,
+		                  "cannot send weights: the daemon's buffer has %" PRIu64 " bytes, but the tensors "
+		                  "need %" PRIu64 ". Check the installation with 'emactl doctor'",
 		                  header->stage_bytes,
 		                  manifest->stage_bytes);
 	if (map->stage_count < 1 || map->stage_count > STAGE_COUNT_MAX || map->stage_stride < manifest->stage_bytes ||
 	    map->stage_stride % LAYOUT_PAGE_BYTES || map->stage_stride > room / map->stage_count)
 		return reason_set(reason, STATUS_ECORRUPT,
-		                  "%u staging buffers of %" PRIu64 " bytes do not fit into the daemon's shared memory "
-		                  "of %" PRIu64 " bytes",
+		                  "cannot send weights: %u buffers of %" PRIu64 " bytes do not fit into the daemon's "
+		                  "shared memory of %" PRIu64 " bytes. Check the installation with 'emactl doctor'",
 		                  map->stage_count, map->stage_stride, map->segment_bytes);
 	return 0;
 }
@@ -76,15 +77,19 @@ int stage_map_init(struct stage_map *map, int fd, const struct manifest *manifes
 	int code;
 
 	if (fstat(fd, &facts) < 0)
-		return reason_set(reason, -errno, "cannot access the staging buffers: %s", strerrordesc_np(errno));
+		return reason_set(reason, -errno,
+		                  "cannot access the shared memory for sending weights to the daemon: %s. Run "
+		                  "'emactl doctor'", strerrordesc_np(errno));
 	if (facts.st_size < (off_t)LAYOUT_PAGE_BYTES)
 		return reason_set(reason, STATUS_ECORRUPT,
-		                  "the shared memory of the staging buffers is truncated: it has only %lld bytes",
+		                  "the shared memory for sending weights is truncated: it has only %lld bytes. "
+		                  "Restart the daemon",
 		                  (long long)facts.st_size);
 	bytes = mmap(prefault_place((size_t)facts.st_size), (size_t)facts.st_size, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
 	if (bytes == MAP_FAILED)
 		return reason_set(reason, -errno,
-		                  "cannot map %lld bytes of staging buffers: %s", (long long)facts.st_size,
+		                  "cannot map %lld bytes of shared memory for sending weights to the daemon: %s. "
+		                  "Check free memory and 'ulimit -v'", (long long)facts.st_size,
 		                  strerrordesc_np(errno));
 	*map = (struct stage_map){.bytes = bytes, .segment_bytes = (uint64_t)facts.st_size, .is_shared = true};
 	code = stage_map_check(map, manifest, reason);

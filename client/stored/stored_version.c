@@ -199,7 +199,7 @@ static int newest_search(struct search *search, struct warnings *warnings, struc
 {
 	const struct stored_run *run = search->run;
 	const uint64_t newest = step_before(run, NO_STEP);
-	struct reason cause = {"its newest checkpoint has just been deleted"}, later = {""};
+	struct reason cause = {"the run's newest checkpoint has just been deleted"}, later = {""};
 	uint64_t step = newest;
 	int code = step_search(search, step, &cause);
 
@@ -309,7 +309,7 @@ static int kept_list(const struct stored_run *run, const struct stored_node *nod
 static int kept_search(struct search *search, uint64_t step, struct stored_checkpoints *lists, struct reason *reason)
 {
 	const struct stored_run *run = search->run;
-	struct reason cause = {"no node has its files"}, text;
+	struct reason cause = {"no node has that checkpoint's files"}, text;
 	int code = 0;
 
 	search->count = 0;

@@ -122,8 +122,8 @@ static int input_compare(struct blender *blender, uint32_t index, const struct s
 
 		if (!safetensors_find(wanted, name) && !blender->blend->are_shards)
 			code = reason_set(reason, STATUS_EMANIFEST,
-			                  "%s has a tensor '%.*s', the newest file has none: only files with the same tensors "
-			                  "can be averaged",
+			                  "%s has a tensor '%.*s', which the newest file lacks: only files with the "
+			                  "same tensors can be averaged",
 			                  input_file_name(blender->blend->inputs[index].path), sentence_name_bytes(name),
 			                  name);
 	}

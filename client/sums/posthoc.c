@@ -39,10 +39,12 @@ static int part_check(const struct part *part, const char *model, double *ret_ex
 	if (code)
 		return reason_set(reason, code, "%s: %s", name, inner.text);
 	if (part->step == 0)
-		return reason_set(reason, STATUS_EPROFILE, "%s: it is from step 0, before any update: omit it",
+		return reason_set(reason, STATUS_EPROFILE,
+		                  "%s: this snapshot is from step 0, before any update: omit it",
 		                  name);
 	if (model && (!part->model || strcmp(part->model, model) != 0))
-		return reason_set(reason, STATUS_EPROFILE, "%s: it belongs to model '%.200s', not '%.200s'", name,
+		return reason_set(reason, STATUS_EPROFILE,
+		                  "%s: this snapshot belongs to model '%.200s', not '%.200s'", name,
 		                  part->model ? part->model : "", model);
 	return 0;
 }

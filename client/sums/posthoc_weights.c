@@ -440,8 +440,7 @@ int posthoc_exponent(const char *schedule, double *ret_exponent, struct reason *
 
 	if (!schedule_reduce(schedule, text))
 		return reason_set(reason, STATUS_ESCHEDULE,
-		                  "its schedule is '%.100s', and post-hoc EMA needs the schedule "
-		                  "power",
+		                  "the snapshot's schedule is '%.100s', but post-hoc EMA needs the schedule 'power'",
 		                  schedule);
 	code = schedule_parse(text, &parsed, reason);
 	if (code)

@@ -340,9 +340,9 @@ static void warnings_write(struct emad_tune *tune, const struct emad_trial *best
 	if (worst->error > POSTHOC_ERROR_NOTED)
 		reason_set(
 			&tune->snapshot_warning, 0,
-			"%zu snapshots are too few to reconstruct the length %g well (error %.1f %%), which is %s. Its "
-			"score is that of the reconstructed weights, and a true EMA may score differently. Take snapshots more often "
-			"in the next run",
+			"%zu snapshots are too few to reconstruct the length %g well (error %.1f %%), which is %s. "
+			"The score was measured on the reconstructed weights, and a true EMA may score differently. "
+			"Take snapshots more often in the next run",
 			tune->step_count, worst->std, 100 * worst->error, worst == best ? "the best" : "next to the best");
 }
 

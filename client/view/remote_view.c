@@ -46,7 +46,8 @@ static int lease_answer(const struct reply *reply, struct reading *reading, stru
 	    reply->region_bytes > INT64_MAX || reply->header_bytes < SAFETENSORS_SIZE_BYTES ||
 	    reply->header_bytes > reply->region_bytes)
 		return reason_set(reason, STATUS_EPROTOCOL,
-		                  "invalid reply from the daemon: it lacks version, step, updates or bytes");
+		                  "invalid reply from the daemon: it lacks version, step, updates or bytes. Check "
+		                  "the installation with 'emactl doctor'");
 	reading->facts = (struct emad_view_info){
 		.version = reply->version,
 		.step = reply->step,
@@ -130,7 +131,8 @@ static int part_ask(const struct reading *reading, const struct part *part, int6
 	code = client_answer_code(&answer, reason);
 	if (code == 0 && answer.body_bytes != part->wire_bytes)
 		code = reason_set(reason, STATUS_EPROTOCOL,
-		                  "invalid reply from the daemon: it sent %zu bytes of the EMA instead of %" PRIu64,
+		                  "invalid reply from the daemon: it sent %zu bytes of the EMA instead of "
+		                  "%" PRIu64 ". Check the installation with 'emactl doctor'",
 		                  answer.body_bytes, part->wire_bytes);
 	if (code) {
 		client_answer_finish(&answer);
@@ -206,7 +208,9 @@ int remote_image_map(struct remote_image *image, uint64_t bytes, struct reason *
 	image->facts.image_bytes = bytes;
 	image->fd = memfd_create("emad:view", MFD_CLOEXEC);
 	if (image->fd < 0 || ftruncate(image->fd, (off_t)bytes) < 0)
-		return reason_set(reason, -errno, "cannot allocate %" PRIu64 " bytes to download the EMA: %s", bytes,
+		return reason_set(reason, -errno,
+		                  "cannot allocate %" PRIu64 " bytes to download the EMA: %s. Free some host memory",
+		                  bytes,
 		                  strerrordesc_np(errno));
 	map = mmap(prefault_place(bytes), bytes, PROT_READ | PROT_WRITE, MAP_SHARED, image->fd, 0);
 	if (map == MAP_FAILED)
@@ -318,7 +322,8 @@ static int header_parse(const struct reading *reading, const uint8_t *used, stru
 	if (bytes < reading->header_bytes)
 		return reason_set(reason, STATUS_EPROTOCOL,
 		                  "invalid reply from the daemon: it announced a header of %" PRIu64 " bytes, but "
-		                  "sent %" PRIu64, reading->header_bytes, bytes);
+		                  "sent %" PRIu64 ". Check the installation with 'emactl doctor'",
+		                  reading->header_bytes, bytes);
 	header = malloc(bytes);
 	if (!header)
 		return -ENOMEM;

@@ -58,17 +58,19 @@ static int view_map(struct emad_view *view, const struct reply *reply, struct re
 	void *map;
 
 	if ((reply->present & needed) != needed || view->fd < 0)
-		return reason_set(reason, STATUS_EPROTOCOL, "cannot open the EMA: the daemon's reply lacks %s",
-		                  view->fd < 0 ? "a file descriptor" : "fence or region");
+		return reason_set(reason, STATUS_EPROTOCOL,
+		                  "cannot open the EMA: the daemon's reply lacks %s. Check the installation with "
+		                  "'emactl doctor'",
+		                  view->fd < 0 ? "a file descriptor" : "the EMA's location in shared memory");
 	if (fstat(view->fd, &facts) < 0)
-		return reason_set(reason, -errno, "the slot: %s", strerrordesc_np(errno));
+		return reason_set(reason, -errno, "cannot access the EMA's shared memory: %s", strerrordesc_np(errno));
 	slot_bytes = facts.st_size < 0 ? 0 : (uint64_t)facts.st_size;
 	if (reply->region_offset < LAYOUT_PAGE_BYTES || reply->region_offset % LAYOUT_PAGE_BYTES ||
 	    reply->region_offset > slot_bytes || reply->region_bytes > slot_bytes - reply->region_offset ||
 	    reply->region_bytes < 8)
 		return reason_set(reason, STATUS_EPROTOCOL,
 		                  "invalid reply from the daemon: %" PRIu64 " bytes at offset %" PRIu64 " exceed its "
-		                  "shared memory of %" PRIu64 " bytes",
+		                  "shared memory of %" PRIu64 " bytes. Check the installation with 'emactl doctor'",
 		                  reply->region_bytes, reply->region_offset, slot_bytes);
 	view->region_offset = reply->region_offset;
 	view->region_bytes = reply->region_bytes;
@@ -153,7 +155,8 @@ static int file_take(struct emad_view *view, struct emad_client *client, const s
 	if (view->fd < 0 || fstat(view->fd, &facts) < 0 || reply->region_bytes < SAFETENSORS_SIZE_BYTES ||
 	    (uint64_t)facts.st_size != reply->region_bytes)
 		return reason_set(reason, STATUS_EPROTOCOL,
-				  "cannot open the EMA: the daemon did not send the expected file of %" PRIu64 " bytes",
+				  "cannot open the EMA: the daemon did not send the expected file of %" PRIu64 " "
+				  "bytes. Check the installation with 'emactl doctor'",
 				  reply->region_bytes);
 	attach_close(view->connection);
 	view->connection = -1;

@@ -83,7 +83,9 @@ static void heading_common(struct table *table, const struct schedule *schedule)
 			   schedule->snapshot);
 		if (schedule->keep > 0) {
 			table_cell(table, TABLE_HEAD, "%s", "");
-			table_cell(table, TABLE_PLAIN, "at most %" PRIu64 " of them, thinned evenly", schedule->keep);
+			table_cell(table, TABLE_PLAIN,
+			           "at most %" PRIu64 " snapshots are kept, spread evenly over the run",
+			           schedule->keep);
 		}
 	}
 }
@@ -103,7 +105,7 @@ static int heading_print(const struct emactl *emactl, const struct profile *prof
 	heading_row(table, "schedule", code ? kind->name : text);
 	heading_row(table, "at call n", kind->formula);
 	table_cell(table, TABLE_HEAD, "form");
-	table_cell(table, TABLE_PLAIN, "%s: %s, with s the EMA, x the pushed value, d the decay",
+	table_cell(table, TABLE_PLAIN, "%s: %s, where s is the EMA, x the new weights and d the decay",
 		   schedule_form_name(schedule->form), explain_form(schedule->form));
 	if (schedule_start(schedule).action == ACTION_ZERO)
 		heading_row(table, "starts", "at zero");
@@ -272,7 +274,7 @@ static void columns_explain(const struct emactl *emactl, const struct columns *c
 	     "DECAY    the weight of the old EMA in that call\n"
 	     "HORIZON  the length of the EMA at this decay, in calls: 1/(1-decay)");
 	if (columns->has_kept)
-		puts("KEPT     the share that the EMA from before the first of these calls still has: the product of all decays");
+		puts("KEPT     the product of all decays so far: how much remains of the EMA from before these calls");
 }
 
 /* At 1, 10, 100, 200, 500, 1000 and so forth, the next call that does something is printed. */

@@ -73,8 +73,10 @@ static int room_check(const struct emactl *emactl, struct emad_client *client, c
 	json_decref(answer);
 	if (needed <= free_bytes || (int64_t)free_bytes < 0)
 		return 0;
-	return output_error(emactl, EMAD_EMEMORY, "%s: the daemon needs at least %s for it, and %s of its memory are left "
-	                    "(memory-max): remove a model with 'emactl remove MODEL', or raise memory-max", import->source.path,
+	return output_error(emactl, EMAD_EMEMORY,
+	                    "%s: the daemon needs at least %s for this file, but only %s of its memory are left "
+	                    "(memory-max): remove a model with 'emactl remove MODEL', or raise memory-max",
+	                    import->source.path,
 	                    format_bytes(needed).text, format_bytes(free_bytes).text);
 }
 
@@ -100,7 +102,8 @@ static int seed_push(const struct emactl *emactl, struct emad_client *client, co
 	transfer_end(&transfer);
 	status = code ? output_library_error(emactl, code) : 0;
 	if (!code && ret_result->version == 0)
-		status = output_error(emactl, EMAD_EREFUSED, "%s: the daemon rejected it: %s", import->source.path,
+		status = output_error(emactl, EMAD_EREFUSED,
+		                      "%s: the daemon rejected these weights: %s", import->source.path,
 		                      ret_result->refusal);
 	/* Without this, a trainer would take the unfinished model for an average. */
 	if (status)
@@ -133,7 +136,7 @@ static void import_report(const struct emactl *emactl, const struct import *impo
 	       format_bytes(info->payload_bytes).text, import->step, import->updates);
 	table_write_safe(stdout, info->report);
 	putchar('\n');
-	output_note(emactl, "The training job resumes from it when it registers '%s' with resume=adapt.", model);
+	output_note(emactl, "To continue from the imported EMA, train under the name '%s' with resume=adapt.", model);
 }
 
 static int import_register(const struct emactl *emactl, struct emad_client *client, const struct import *import)

@@ -248,8 +248,9 @@ static int import_open(const struct emactl *emactl, struct import *import)
 
 	if (!foreign_file_is(path)) {
 		if (key)
-			return output_error(emactl, EMAD_EARGUMENT, "%s: it holds only tensors: --strip takes those of a prefix, --key is for "
-			                    "checkpoints", path);
+			return output_error(emactl, EMAD_EARGUMENT,
+			                    "%s holds only tensors, and --key is for nested checkpoints: use --strip "
+			                    "PREFIX to select tensors by name", path);
 		code = input_file_begin_reading(path, &import->source, &import->contents, &reason);
 		if (code)
 			return output_error(emactl, code, "%s", reason.text);
@@ -348,8 +349,10 @@ static void prefix_tell(const struct emactl *emactl, const struct import *import
 		for (uint32_t i = 0; i < contents->entry_count; i++)
 			count += strncmp(contents->entries[i].name, PREFIXES[p], strlen(PREFIXES[p])) == 0;
 		if (count > 0)
-			output_note(emactl, "warning: the names of %u of the %u tensors begin with '%s': --strip %s takes only those, by the names "
-			            "that the model has", count, contents->entry_count, PREFIXES[p], PREFIXES[p]);
+			output_note(emactl,
+			            "warning: the names of %u of the %u tensors begin with '%s': --strip %s takes "
+			            "only those, and removes the prefix",
+			            count, contents->entry_count, PREFIXES[p], PREFIXES[p]);
 	}
 }
 
@@ -436,7 +439,7 @@ static int tensors_choose(const struct emactl *emactl, struct import *import)
 	if (import->tensor_count > 0)
 		return 0;
 	if (contents->entry_count == 0)
-		return output_error(emactl, EMAD_EMANIFEST, "%s: it holds no tensors", import->source.path);
+		return output_error(emactl, EMAD_EMANIFEST, "%s: the file holds no tensors", import->source.path);
 	return output_error(emactl, EMAD_EMANIFEST, "%s: none of its %u tensors begins with '%s'; the first is '%s'",
 	                    import->source.path, contents->entry_count, import->prefix, contents->entries[0].name);
 }
@@ -497,7 +500,7 @@ int import_read_values(const struct emactl *emactl, struct import *import, struc
 
 	import->values = malloc(import->value_bytes + 1);
 	if (!import->values)
-		return output_error(emactl, EMAD_EMEMORY, "not enough memory for the %s of tensors in it",
+		return output_error(emactl, EMAD_EMEMORY, "not enough memory for the file's %s of tensors",
 		                    format_bytes(import->value_bytes).text);
 	for (uint32_t i = 0; i < contents->entry_count && !code; i++) {
 		const struct safetensors_entry *entry = &contents->entries[i];

@@ -61,8 +61,8 @@ static void notes_print(const struct emactl *emactl, const struct emad_sum *sum)
 		output_note(emactl, "%zu snapshots after step %" PRIu64 " are skipped", sum->later_count, sum->step);
 	if (sum->error > POSTHOC_ERROR_NOTED)
 		output_note(emactl,
-		            "these snapshots reconstruct this EMA poorly (error %s %%): take more of them, or add a "
-		            "profile with another std",
+		            "these snapshots reconstruct this EMA poorly (error %s %%): in the next run, take more "
+		            "snapshots, or add a profile with another std",
 		            format_real(100 * sum->error, ERROR_DIGITS).text);
 }
 

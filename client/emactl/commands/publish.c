@@ -389,7 +389,8 @@ static int publish_run(struct emactl *emactl)
 	if (!status && emactl->repeated_count > 0)
 		status = engine_reports_start(emactl, publish.versions.client, publish.versions.model, &publish.reports)
 		                 ? output_error(emactl, EMAD_EMEMORY,
-		                                "not enough memory to report the engines' status to the daemon") : 0;
+		                                "not enough memory to report the inference engines' status to the "
+		                                "daemon") : 0;
 	while (!status && !output_is_broken()) {
 		status = version_wait_next(&publish.versions, &view);
 		if (!status)
@@ -405,8 +406,9 @@ static int publish_run(struct emactl *emactl)
 		_exit(EX_OK);
 	behind = status <= 0 ? engines_behind(publish.engines) : NULL;
 	if (behind)
-		status = output_error(emactl, EMAD_EAWAY, "%s has not loaded the last version, of step %" PRIu64 ": when the engine works again, "
-		                      "repeat this command", behind, publish.step);
+		status = output_error(emactl, EMAD_EAWAY,
+		                      "%s has not loaded the last version, of step %" PRIu64 ": when that inference "
+		                      "engine works again, repeat this command", behind, publish.step);
 	publish_finish(&publish);
 	return status > 0 ? status : EX_OK;
 }

@@ -413,8 +413,9 @@ static int rollback_run(struct emactl *emactl)
 	if (!status)
 		rollback_print(emactl, &back);
 	if (!status && !is_aside && back.step < step && step < back.step_before)
-		output_note(emactl, "step %" PRIu64 " is neither in memory nor a checkpoint. Best versions and snapshots are not "
-		            "candidates for a rollback", step);
+		output_note(emactl,
+		            "step %" PRIu64 " is neither in memory nor a checkpoint, so an earlier step was chosen. "
+		            "A rollback cannot use best versions or snapshots", step);
 	emad_client_close(client);
 	return status;
 }

@@ -68,8 +68,8 @@ static int own_find(const struct emactl *emactl, struct own_daemon *ret_own)
 
 	if (named && (code || (!named_take(emactl, ret_own) && !state_directory_ask(emactl, ret_own))))
 		return output_error(emactl, EMAD_EARGUMENT,
-		                    "%s works only on a per-user daemon, but %s selects the daemon at %s: omit or "
-		                    "unset it",
+		                    "%s works only on a per-user daemon, but %s selects the daemon at %s: remove "
+		                    "that setting",
 		                    emactl->command->name, emactl->url ? "--socket" : "EMAD_SOCKET", named);
 	if (code)
 		return output_error(emactl, code, "%s", reason.text);
@@ -151,8 +151,8 @@ static int averages_write(const struct emactl *emactl, const struct own_daemon *
 	if (!code || code == EMAD_EAWAY || code == EMAD_ESHUTDOWN || code == EMAD_ETIMEOUT)
 		return 0;
 	return output_error(emactl, code,
-	                    "the daemon keeps running, because its EMAs are not on disk: %s. To discard them, stop "
-	                    "the processes that use it and run 'kill %d'",
+	                    "the daemon keeps running, because its EMAs are not on disk: %s. To discard the EMAs, "
+	                    "stop the processes that use the daemon and run 'kill %d'",
 	                    emad_error(), (int)pid);
 }
 

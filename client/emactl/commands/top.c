@@ -168,8 +168,9 @@ static size_t help_lines(struct terminal_line *lines, char texts[][128])
 	static const struct {
 		const char *key, *text;
 	} KEYS[] = {
-		{"q", "quits"},          {"? h", "this page, and back"},       {"up down", "moves, also page up and page down"},
-		{"/", "filters by name; an empty one shows all"}, {"R", "reverses the order"},
+		{"q", "quits"}, {"? h", "shows or hides this help"},
+		{"up down", "moves, as do page up and page down"},
+		{"/", "filters by name; an empty filter shows all"}, {"R", "reverses the order"},
 	};
 	static const struct {
 		char key;

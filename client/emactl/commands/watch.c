@@ -356,7 +356,7 @@ static int version_evaluate(struct watch *watch, struct emad_view *view)
 						 : output_library_error(watch->emactl, code);
 	if (status || !profile)
 		return status ? status : version_drop(watch, facts.step,
-		                                      "the daemon needed its memory for a newer version");
+		                                      "the daemon replaced this version with a newer one");
 	for (uint32_t i = 0; i < watch->versions.profile_count; i++) {
 		profile_choose(watch, i);
 		status = version_write(watch, source, paths[i], &info, &code);

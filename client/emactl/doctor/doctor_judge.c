@@ -67,11 +67,11 @@ static void judge_daemon(const struct doctor_facts *facts, struct doctor_finding
 	}
 	finding = doctor_find(findings, "daemon", DOCTOR_FAIL, "%s", facts->connect_sentence);
 	if (facts->is_own) /* asking has tried to start it, and the sentence says what to change */
-		doctor_fix(finding, "emactl start   # once that is fixed; training scripts start it automatically");
+		doctor_fix(finding, "emactl start   # after fixing this error; training scripts also start the daemon");
 	else if (facts->connect_code == -EACCES)
 		get_right(finding, facts);
 	else
-		doctor_fix(finding, "sudo systemctl start emad   # why it ended: journalctl -u emad -n 20");
+		doctor_fix(finding, "sudo systemctl start emad   # to see why it stopped: journalctl -u emad -n 20");
 }
 
 static void judge_version(const struct doctor_facts *facts, struct doctor_findings *findings)
@@ -200,7 +200,8 @@ static void judge_group(const struct doctor_facts *facts, struct doctor_findings
 		               format_bytes(most).text);
 		doctor_fix(finding, "sudo systemctl set-property emad MemoryMax=%" PRIu64 "M", most / 4 * 5 >> 20);
 	} else {
-		doctor_find(findings, "control group", DOCTOR_OK, "it limits memory to %s, above memory-max (%s)",
+		doctor_find(findings, "control group", DOCTOR_OK,
+		            "the control group limits memory to %s, above memory-max (%s)",
 		     format_bytes(most).text, format_bytes(facts->memory_bytes_max).text);
 	}
 }
@@ -293,9 +294,13 @@ static void judge_filesystem(const struct doctor_facts *facts, struct doctor_fin
 	finding = doctor_find(findings, "file system", facts->lacks_sync ? DOCTOR_WARN : DOCTOR_OK, "%s %s",
 			      facts->filesystem, lacks);
 	if (facts->lacks_sync && facts->is_own)
-		doctor_fix(finding, "export EMAD_STATE_DIR=DIRECTORY   # on another file system, if that matters");
+		doctor_fix(finding,
+		           "export EMAD_STATE_DIR=DIRECTORY   # on another file system, if you need the missing "
+		           "feature");
 	else if (facts->lacks_sync)
-		doctor_fix(finding, "set state-dir= under [daemon] in %s to another file system, if that matters",
+		doctor_fix(finding,
+		           "set state-dir= under [daemon] in %s to another file system, if you need the missing "
+		           "feature",
 			   doctor_settings(facts));
 }
 
@@ -322,7 +327,8 @@ static void judge_former(const struct doctor_facts *facts, struct doctor_finding
 	if (facts->former_state_dir[0])
 		doctor_fix(doctor_find(findings, "former runs", DOCTOR_WARN, "the former state directory %s still has runs",
 		                       facts->former_state_dir),
-		           "EMAD_STATE_DIR=%.150s emactl list   # move what is in it to the new one while no job runs, or delete it",
+		           "EMAD_STATE_DIR=%.150s emactl list   # delete these runs, or move them to the new "
+		           "directory while no job runs",
 		           shell_word(facts->former_state_dir).text);
 }
 

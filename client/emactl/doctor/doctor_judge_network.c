@@ -63,7 +63,8 @@ static bool is_there(const struct doctor_facts *facts, const struct doctor_place
 	} else {
 		finding = doctor_find(findings, name, DOCTOR_FAIL, "cannot listen at %s: %s", place->name,
 		                      strerrordesc_np(place->error));
-		doctor_fix(finding, "ip address   # then change %s= in %s to one of these", place->is_http ? "http-listen"
+		doctor_fix(finding,
+		           "ip address   # then change %s= in %s to a listed address", place->is_http ? "http-listen"
 		           : "listen", doctor_settings(facts));
 	}
 	return false;

@@ -29,13 +29,13 @@ static const char *scale_reason(const struct schedule_kind *kind, const struct s
 		return "the length of a power-law warm-up: scaled to value*K^(1/power-1)";
 	}
 	if (kind->spans_steps)
-		return "stays: it is a fraction of the run, or counts samples";
+		return "stays: this value is a fraction of the run, or counts samples";
 	if (key->words || (key->is_integer && key->minimum == 0 && key->maximum == 1))
 		return "stays: a choice";
 	if (key->is_integer)
-		return key->minimum > 0 ? "stays: it is an interval, and the decay is scaled instead"
+		return key->minimum > 0 ? "stays: this value is an interval, and the decay is scaled instead"
 					: "stays: not part of the EMA";
-	return "stays: it does not depend on the batch size";
+	return "stays: this value does not depend on the batch size";
 }
 
 /* Scales a profile's schedule, and the decays of its rules. */
@@ -189,7 +189,7 @@ int explain_scale(const struct emactl *emactl, const struct profile *profile, do
 	table_cell(table, TABLE_HEAD, "scaled");
 	table_cell(table, TABLE_GOOD, "%s", after);
 	table_cell(table, TABLE_HEAD, "K");
-	table_cell(table, TABLE_PLAIN, "%s: each call covers that many times as many samples",
+	table_cell(table, TABLE_PLAIN, "%s: the new batch size divided by the old one",
 		   format_real(factor, 12).text);
 	if (strcmp(before, after) == 0) {
 		table_cell(table, TABLE_HEAD, "%s", "");

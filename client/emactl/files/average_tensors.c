@@ -108,7 +108,7 @@ static int tensor_check(const struct average_tensor *tensor, const struct weight
 		                  dtype_name(from->dtype));
 	if (!has_shape(from, as))
 		return reason_set(reason, STATUS_EARGUMENT,
-		                  "tensor '%.*s' has the shape %s in %s, and %s in the EMA: %s",
+		                  "tensor '%.*s' has the shape %s in %s, but %s in the EMA: %s",
 		                  name_bytes, as->name, sentence_shape(as->extents, as->dimension_count).text, input_file_name(folder->path),
 		                  sentence_shape(from->extents, from->dimension_count).text,
 		                  weights_folder_advice(folder, "pass a directory that the trained model has saved"));
@@ -504,7 +504,8 @@ static int twins_resolve(const struct weights_folder *pipeline, struct average_t
 					continue;
 				if (!names_decide)
 					return reason_set(reason, STATUS_EARGUMENT,
-					                  "the EMA fits both %s and %s: give --like the one that was trained",
+					                  "the EMA fits both %s and %s: pass --like the component "
+					                  "that was trained",
 					                  input_file_name(pipeline->components[a]->path),
 					                  input_file_name(pipeline->components[b]->path));
 				if (tensors[a].is_named && !tensors[b].is_named)

@@ -21,7 +21,8 @@
 static const char PROGRAM[] = "import importlib, sys; sys.path[:] = [folder for folder in sys.path if folder]; "
 			      "sys.exit(importlib.import_module(sys.argv.pop(1)).main())";
 
-static const char INSTALL[] = "reading it needs emad's Python package and PyTorch, which python3 does not find: " FOREIGN_FILE_INSTALL;
+static const char INSTALL[] =
+	"reading this file needs emad's Python package and PyTorch, which python3 does not find: " FOREIGN_FILE_INSTALL;
 
 /*
  * PyTorch's own files begin as zip archives do, or as pickles of protocol 2 and later. The size of a safetensors header may look
@@ -65,7 +66,8 @@ static int not_started(struct foreign_file *file, int code)
 {
 	file->reader = 0;
 	foreign_file_close(file);
-	snprintf(file->sentence, sizeof(file->sentence), "%s%s", code == -ENOENT ? INSTALL : "python3 cannot be started for it: ",
+	snprintf(file->sentence, sizeof(file->sentence), "%s%s", code == -ENOENT ? INSTALL :
+	         "python3 cannot be started to read this file: ",
 	         code == -ENOENT ? "" : strerrordesc_np(-code));
 	return code == -ENOENT ? -EOPNOTSUPP : code;
 }

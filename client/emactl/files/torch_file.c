@@ -78,7 +78,8 @@ int torch_file_run(const char *const *words, size_t word_count, struct file_prog
 	if (code)
 		reason_set(reason, code, "%s", python.sentence);
 	else if (!answer)
-		code = reason_set(reason, EMAD_EINTERNAL, "emad's Python helper exited without a result");
+		code = reason_set(reason, EMAD_EINTERNAL,
+				  "emad's Python helper exited without a result: check that python3 can import emad");
 	else if (json_unpack(answer, "{s:i, s:s}", "code", &code, "error", &error) == 0)
 		reason_set(reason, code, "%s", error);
 	if (code)

@@ -17,7 +17,8 @@
 
 static const char INDEX_SUFFIX[] = ".safetensors.index.json", SUFFIX[] = ".safetensors";
 static const char INDEX_USUAL[] = "model.safetensors.index.json";
-static const char PASS_FILES[] = "pass the files that have the weights, such as DIR/*.pt, or the subdirectories that do";
+static const char PASS_FILES[] =
+	"pass the files that have the weights, such as DIR/*.pt, or the subdirectories that contain them";
 
 static bool has_file(const struct weights_folder *folder, const char *name)
 {

@@ -190,7 +190,9 @@ static int layers_open(struct apply *apply, const char *name, uint32_t *ret_coun
 		if (!entry)
 			continue;
 		if (!*expected)
-			return reason_set(reason, STATUS_ECORRUPT, "%s has no checksum of tensor '%.80s'", input->path, name);
+			return reason_set(reason, STATUS_ECORRUPT,
+			                  "%s has no checksum of tensor '%.80s', so that tensor cannot be verified",
+			                  input->path, name);
 		*layer = (struct layer){.input = input, .offset = entry->offset, .end = entry->offset + entry->bytes};
 		layer->input->is_kept = true;
 		layer->unpacker = unpacker_create(packed_read, layer);
@@ -253,7 +255,9 @@ static int tensor_write(struct apply *apply, struct weights_file *file, struct w
 	layers_close(apply, layer_count);
 	tensor_checksum_end(apply->checksum, checksum);
 	if (!code && *expected && strcmp(expected, checksum) != 0)
-		code = reason_set(reason, STATUS_ECORRUPT, "tensor '%.80s' of version %" PRIu64 " has the checksum %s, and %.40s is expected",
+		code = reason_set(reason, STATUS_ECORRUPT,
+		                  "tensor '%.80s' of version %" PRIu64 " has the checksum %s, but %.40s is expected: "
+		                  "a file is damaged or has been changed",
 		                  entry->name, apply->info.version, checksum, expected);
 	weights_file_tensor(file, (struct safetensors_row){.name = entry->name, .dtype = safetensors_dtype_name(entry),
 	                                               .extents = entry->extents, .dimension_count = entry->dimension_count});
@@ -278,7 +282,9 @@ static int strangers_refuse(const struct apply *apply, struct reason *reason)
 
 			for (uint32_t k = 0; k < contents->entry_count; k++) {
 				if (!entry_find(apply->base, contents->entries[k].name, &input, &checksum))
-					return reason_set(reason, STATUS_ECORRUPT, "%s has a tensor '%.80s', which version %" PRIu64 " lacks",
+					return reason_set(reason, STATUS_ECORRUPT,
+					                  "%s has a tensor '%.80s', which version %" PRIu64 " lacks, "
+					                  "so it cannot be applied",
 					                  folder->parts[p].path, contents->entries[k].name, apply->info.base);
 			}
 		}

@@ -37,7 +37,8 @@ int best_find(const struct emactl *emactl, struct emad_client *client, const cha
 		status = output_error(emactl, EMAD_ENOVERSION, "the version of '%s' with the best %s is not on disk; 'emactl scores' has its step",
 		                      model, name);
 	} else {
-		status = output_error(emactl, EMAD_ENOVERSION, "'%s' has no best %s; 'emactl scores %s' lists them all",
+		status = output_error(emactl, EMAD_ENOVERSION,
+		                      "'%s' has no best %s; 'emactl scores %s' lists the recorded scores",
 		                      model, name, shell_word(model).text);
 	}
 	json_decref(answer);

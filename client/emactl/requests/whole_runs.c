@@ -202,6 +202,6 @@ void whole_runs_note(const struct emactl *emactl)
 	if (daemon_url_named(emactl->url) || own_daemon_find(&own, NULL) != 0)
 		return;
 	if (!stored_node_exists(own.state_dir, model) && stored_run_exists(own.state_dir, model))
-		output_warning(emactl, "subdirectories of the state directory have this run: add --from %s",
+		output_warning(emactl, "this run is stored in subdirectories of the state directory: add --from %s",
 			       shell_word(own.state_dir).text);
 }

@@ -218,7 +218,7 @@ static int file_compare(struct walk *walk, const struct finding *at, const struc
 	if (code == -ENOENT)
 		code = reason_set(reason, STATUS_ECORRUPT, "it is missing");
 	else if (file.source.fd >= 0 && file.source.file_bytes != summary->files[index].bytes)
-		code = reason_set(reason, STATUS_ECORRUPT, "it has %" PRIu64 " bytes, the manifest says %" PRIu64,
+		code = reason_set(reason, STATUS_ECORRUPT, "the file has %" PRIu64 " bytes, the manifest says %" PRIu64,
 		                  file.source.file_bytes, summary->files[index].bytes);
 	if (!code || (code == STATUS_ECORRUPT && file.source.fd >= 0 &&
 	              file.source.file_bytes == summary->files[index].bytes)) {
@@ -229,7 +229,8 @@ static int file_compare(struct walk *walk, const struct finding *at, const struc
 		if (error)
 			code = error, *reason = why, path_leave_out(reason, path);
 		else if (checksum != summary->files[index].checksum)
-			code = reason_set(reason, STATUS_ECORRUPT, "its checksum is %016" PRIx64 ", the manifest says %016" PRIx64,
+			code = reason_set(reason, STATUS_ECORRUPT,
+			                  "its checksum is %016" PRIx64 ", but the manifest says %016" PRIx64,
 			                  checksum, summary->files[index].checksum);
 	}
 	verification_finish(&file);
@@ -268,7 +269,8 @@ static void checkpoint_verify(struct walk *walk, const char *path, const struct 
 		return;
 	}
 	if (aside && !at.code)
-		at.code = reason_set(&at.reason, STATUS_ECORRUPT, "the daemon quarantined it; it is readable now");
+		at.code = reason_set(&at.reason, STATUS_ECORRUPT,
+		                     "the daemon set this checkpoint aside as damaged, but it is readable now");
 	finding_take(walk, &at);
 }
 
@@ -286,7 +288,8 @@ static void names_walk(struct walk *walk, const char *directory, int depth,
 		if (errno == ENOENT)
 			return;
 		walk->code = -errno;
-		reason_set(&walk->reason, walk->code, "%.300s: it cannot be listed: %s", directory, strerror(errno));
+		reason_set(&walk->reason, walk->code,
+		           "%.300s: the directory cannot be listed: %s", directory, strerror(errno));
 		return;
 	}
 	for (int i = 0; i < count; i++) {
@@ -406,8 +409,9 @@ static int walk_finish(struct walk *walk, const char *path)
 
 	if (!walk->code && walk->found_count == 0)
 		walk->code = reason_set(&walk->reason, STATUS_EARGUMENT,
-		                        "%.200s: it has no checkpoint and no EMA snapshot: give a checkpoint, a model's "
-		                        "directory below 'checkpoints', or the daemon's state directory", path);
+		                        "%.200s: this directory has no checkpoint and no EMA snapshot: give a "
+		                        "checkpoint, a model's directory below 'checkpoints', or the daemon's state "
+		                        "directory", path);
 	if (walk->code && emactl->is_json)
 		output_answer(emactl, nothing_answer(path, walk->reason.text));
 	if (walk->table && walk->found_count > 0)

@@ -724,7 +724,10 @@ class Client(Connection):
             OSError: No snapshot has been written yet, one cannot be read, or a file cannot be written.
         """
         if count_number(trials, "trials") not in range(3, 101) or min(std_range) <= 0:
-            raise ArgumentError(f"tune() takes 3 to 100 trials and positive lengths, not {trials} and {std_range}")
+            raise ArgumentError(
+                f"tune() takes 3 to 100 trials and a positive std_range, but got {trials} trials and "
+                f"std_range={std_range}"
+            )
         if snapshots is not None:
             with Client(DIRECTORY_SCHEME + _tune.directory_in(snapshots, model)) as stored:
                 return stored.tune(
@@ -788,7 +791,7 @@ class Client(Connection):
             TimeoutError: The time has passed.
         """
         if (step is None) != (aside or run is not None):
-            raise TypeError("rollback() takes a step, or aside=True, or a run")
+            raise TypeError("rollback() takes a step, or aside=True, or a run: pass exactly one of them")
         if run is not None and (dry_run or before_change):
             raise ArgumentError("dry_run and before_change can be used only with step=, not with an archived run")
         archived = None if step is not None else _library.text(run or "", "run")

@@ -63,7 +63,8 @@ class Publisher:
             elif event["event"] == "failed":
                 if not is_failing:
                     warnings.warn(
-                        f"emad: the EMA of step {event['step']} was not published: {event['error']}; the next one is tried",
+                        f"emad: the EMA of step {event['step']} was not published: {event['error']}; publish() will "
+                        "try again with the next version",
                         EmadWarning, stacklevel=1,
                     )  # fmt: skip
                 is_failing = True
@@ -73,8 +74,8 @@ class Publisher:
             elif event["url"] not in behind:
                 behind.add(event["url"])
                 warnings.warn(
-                    f"emad: an inference engine has not loaded the EMA of step {event['step']}: {event['error']}; it is "
-                    "notified again", EmadWarning, stacklevel=1,
+                    f"emad: an inference engine has not loaded the EMA of step {event['step']}: {event['error']}; "
+                    "emad will ask the engine again", EmadWarning, stacklevel=1,
                 )  # fmt: skip
         complaint = self._process.stderr.read()
         if self._process.wait() and not self._is_closed:

@@ -140,7 +140,10 @@ def best_in(scores: Mapping[str, Any], model: str, name: str) -> dict[str, Any]:
         raise NoVersionError(f"'{model}' has no score '{name}'; it has: {', '.join(scores) or 'none'}")
     best = scores[name]["best"]
     if best is None:
-        raise NoVersionError(f"no score '{name}' of '{model}' is a finite number")
+        raise NoVersionError(
+            f"'{model}' has no best version for '{name}', because all recorded values of that metric are NaN or "
+            "infinite"
+        )
     if best["model"] is None:
         kept = best.get("fallback")
         way_out = (
@@ -150,7 +153,7 @@ def best_in(scores: Mapping[str, Any], model: str, name: str) -> dict[str, Any]:
             else ""
         )
         raise NoVersionError(
-            f"the version of '{model}' with the best {name}, that of step {best['step']}, is not on disk{way_out}"
+            f"the version of '{model}' with the best {name} (step {best['step']}) is not on disk{way_out}"
         )
     return dict(best)
 

@@ -127,14 +127,16 @@ def merge(
         if shape is not None:
             raise ArgumentError("weights= and shape= both set the checkpoints' shares: pass only one of them")
         if isinstance(weights, (str, bytes)):
-            raise TypeError(f"weights is {type(weights).__name__}; a list of numbers is accepted")
+            raise TypeError(f"weights is {type(weights).__name__}; expected a list of numbers")
         shape = "weights:" + ",".join(repr(float(weight)) for weight in weights)
     elif shape is None:
         shape = "linear"
     if any(is_torch_checkpoint(_as_path(path)) for path in paths):
         return _merge_torch(paths, output, shape, profile, dtype, key, progress)
     if key:
-        raise ArgumentError("key= names a part of PyTorch's checkpoints; safetensors files are merged whole")
+        raise ArgumentError(
+            "key= applies only to PyTorch checkpoints; safetensors files are merged whole, so omit key="
+        )
     options = CMergeOptions(
         shape=_library.text(shape, "shape"),
         profile=None if profile is None else _library.text(profile, "profile"),

@@ -208,7 +208,9 @@ class View(Mapping):
         served = self._served_dtype(entry)
         dtype = torch_dtype(served)
         if dtype is None:
-            raise TypeError(f"tensor '{name}' is {served}, which torch {torch.__version__} does not have")
+            raise TypeError(
+                f"tensor '{name}' is {served}, which torch {torch.__version__} does not have: upgrade PyTorch"
+            )
         if not entry.count:
             return torch.empty(entry.shape, dtype=dtype, device="cpu")
         if served != entry.dtype:
@@ -538,7 +540,8 @@ def _close(library: CDLL, handle: c_void_p, _client: object, held: _Held) -> Non
     if held.keep() and library.emad_view_check(handle) == EMAD_EREVOKED:
         warn(
             f"tensors of '{held.model}' are used after their view was closed, and the daemon has reclaimed their "
-            "memory: their values are wrong. Copy them sooner, or raise lease-min="
+            "memory: their values are wrong. Clone the tensors before closing the view, or raise lease-min= in "
+            "emad.conf to keep the memory longer"
         )
     library.emad_view_close(handle)
 

@@ -117,8 +117,8 @@ def load(
         loaded.buffers = frozenset(buffers.intersection(loaded.tensors))
     elif loaded.kind == "lightning" and lack_points(loaded.tensors):
         _log.warning(
-            "the average's names lack their points, as '%s', and the weights that would tell them are not in the file: a training "
-            "does not find its tensors by these names; in Python load(..., module=model) restores them",
+            "the EMA's tensor names have lost their dots, as in '%s', so they will not match your model. To restore "
+            "the names, call emad.migrate.load(..., module=model)",
             next(iter(loaded.tensors)),
         )
     return loaded
@@ -233,17 +233,17 @@ def start(
     """
     count = loaded.updates if updates is None else updates
     if count is None:
-        raise ArgumentError("the state does not tell how often the average was updated; name it: updates= (--updates)")
+        raise ArgumentError("the state does not record the EMA's number of updates: pass updates= (--updates)")
     if profile is None:
         if loaded.schedule is None:
             raise ArgumentError(
-                "the state does not tell the average's schedule; name it: profile= (--profile) ema=...:decay=..."
+                "the state does not record the EMA's schedule: pass profile= (--profile) ema=...:decay=..."
             )
         profile = f"ema={loaded.schedule}"
         if loaded.is_schedule_assumed:
             _log.warning(
-                "the state does not tell the average's schedule: '%s' is taken, the default of its class; profile= (--profile) "
-                "names another",
+                "the state does not record the EMA's schedule: '%s' is taken, the default of the class that saved "
+                "it. To choose another, pass profile= (--profile)",
                 loaded.schedule,
             )
     # loaded.calls belongs to the average's own schedule, which the caller names where the state does not.
@@ -274,8 +274,9 @@ def start(
 def _warn_if_unnamed(loaded: Loaded) -> None:
     if "param.0" in loaded.tensors:
         _log.warning(
-            "the state has no names, so its tensors are called param.0, param.1, ... A script that passes module= or model_cls= would "
-            "start a new EMA: there, call load_state_dict() with this state, or import emad.migrate.load(FILE, module=model)"
+            "the state has no names, so its tensors are called param.0, param.1, ... A script that passes module= or "
+            "model_cls= would not match these names, and would start a new EMA. In such a script, call "
+            "load_state_dict() with this state, or import emad.migrate.load(FILE, module=model)"
         )
 
 
@@ -304,7 +305,7 @@ def _layout(kind: str, more: Sequence[str] = ()) -> Optional[Layout]:
     for layout in LAYOUTS:
         if layout.kind == plain:
             return layout
-    raise ArgumentError(f"the kind {kind!r} is not known; there are {', '.join(_kinds(more))}")
+    raise ArgumentError(f"the kind {kind!r} is not known; the known kinds are {', '.join(_kinds(more))}")
 
 
 def _load_state(state: Any, wanted: _Wanted) -> Loaded:
@@ -320,7 +321,7 @@ def _load_state(state: Any, wanted: _Wanted) -> Loaded:
         state = checkpoints.by_name(state)
     if not isinstance(state, Mapping):
         what = f"'{wanted.key}'" if wanted.key else "the state"
-        raise TypeError(f"{what} is a {type(state).__qualname__}; what a state_dict() gives is accepted")
+        raise TypeError(f"{what} is a {type(state).__qualname__}; expected the result of a state_dict() call")
     is_open = layout is None and not wanted.strip
     tensors = checkpoints.tensors_alone(state) if layout is None else {}
     loaded = checkpoints.among_weights(tensors, from_lightning) if is_open and tensors else None
@@ -336,14 +337,16 @@ def _load_state(state: Any, wanted: _Wanted) -> Loaded:
     parts = checkpoints.parts_text(state, wanted.key)
     raise ArgumentError(
         f"the layout of the state is not {'that of ' + layout.kind if layout else 'known'}: its keys are "
-        f"{', '.join(keys) or 'none'}{more}; {parts}{'; ' if parts else ''}it takes {known}"
+        f"{', '.join(keys) or 'none'}{more}; {parts}{'; ' if parts else ''}expected {known}"
     )
 
 
 def _load_path(path: Path, wanted: _Wanted) -> Loaded:
     if path.is_dir():
         if wanted.layout is not None and wanted.layout.kind != "diffusers":
-            raise ArgumentError(f"'{path}' is a directory, which is never of the kind {wanted.kind}")
+            raise ArgumentError(
+                f"'{path}' is a directory, but the kind {wanted.kind} needs a file: pass the checkpoint file"
+            )
         return _load_folder(path, wanted.strip)
     files = weight_files.whole(path)
     if files != [path]:
@@ -377,7 +380,10 @@ def _load_safetensors(path: Path, wanted: _Wanted) -> Loaded:
     """A file with nothing but tensors, which may be the state of another library all the same."""
     tensors, metadata = weight_files.read_safetensors(path)
     if wanted.key:
-        raise ArgumentError(f"'{path}' holds tensors alone: strip= (--strip) takes those of a prefix, key= is for checkpoints")
+        raise ArgumentError(
+            f"'{path}' is a flat file of tensors, so key= does not apply: select tensors by prefix with strip= "
+            "(--strip)"
+        )
     if wanted.kind == "auto" and "emad.schedule" not in metadata:
         beside = None if wanted.strip else checkpoints.among_weights(tensors)
         if beside is not None:
@@ -405,7 +411,7 @@ def _average_in(path: Path) -> Optional[Loaded]:
     # "ema" of emad.transformers.EMACallback, and "unet_ema" as diffusers' examples call it.
     folders = [one for one in sorted(path.iterdir()) if weight_files.is_called_average(one.name) and weight_files.holds_weights(one)]
     if len(folders) > 1:
-        raise ArgumentError(f"'{path}' has several averages: name one of {', '.join(folder.name for folder in folders)}")
+        raise ArgumentError(f"'{path}' has several EMAs: name one of {', '.join((folder.name for folder in folders))}")
     if folders:
         return _load_folder(folders[0], "")
     unknown = []
@@ -444,8 +450,8 @@ def _load_folder(path: Path, strip: str) -> Loaded:
         raise ArgumentError(f"'{path}' is not a directory of EMAModel.save_pretrained(): {error}") from error
     if "optimization_step" not in configuration:
         raise ArgumentError(
-            f"'{path}' has no config.json with 'optimization_step': no average was saved there. To take the weights all the "
-            f"same, name the file: '{files[0]}'"
+            f"'{path}' has no config.json with 'optimization_step': no EMA was saved there. To load the weights "
+            f"anyway, pass the file: '{files[0]}'"
         )
     return Loaded(
         loaded.tensors,
@@ -473,8 +479,9 @@ def _load_pickle(path: Path, wanted: _Wanted) -> Loaded:
         if not content.classes:
             raise
         raise ArgumentError(
-            f"{error}; of its {content.classes[0]} the attributes alone were read. Loading such objects runs code that the "
-            "file's author chose: if you trust the author, load it with trust=True (--trust)"
+            f"{error}. The file also holds a pickled {content.classes[0]}, which emad did not fully load. Loading "
+            "such objects runs code that the file's author chose: if you trust the author, load it with trust=True "
+            "(--trust)"
         ) from error
 
 
@@ -483,8 +490,8 @@ def _load_trusted(path: Path, options: Dict[str, Any]) -> Any:
         return torch.load(path, map_location="cpu", weights_only=False, **options)
     except (ModuleNotFoundError, AttributeError) as error:
         raise ArgumentError(
-            f"'{path}' holds objects of classes that cannot be imported ({error}): put the training's source directory "
-            "on PYTHONPATH, or do without trust=True (--trust)"
+            f"'{path}' holds objects of classes that cannot be imported ({error}): put the training's source "
+            "directory on PYTHONPATH, or omit trust=True (--trust)"
         ) from error
     except (pickle.UnpicklingError, RuntimeError, EOFError, LookupError, ValueError) as error:  # an empty file, a text
         raise ArgumentError(f"'{path}' is not a file of torch.save, or damaged: {error}") from error
@@ -500,7 +507,10 @@ def _average_of(source: Any, updates: Optional[int], schedule: Optional[str]) ->
     elif isinstance(source, Mapping):
         average = Loaded(named(source), "state-dict")
     else:
-        raise TypeError(f"the source is a {type(source).__qualname__}; a view, a Loaded or a state_dict is accepted")
+        raise TypeError(
+            f"the source is a {type(source).__qualname__}; expected a View, a state_dict, or the result of "
+            "emad.migrate.load()"
+        )
     if updates is not None:
         average.updates, average.calls = updates, None
     if schedule is not None:
@@ -581,7 +591,7 @@ def _write_to_pipe(loaded: Loaded, options: argparse.Namespace) -> None:
     left_out = weight_files.without_name(loaded.tensors) if options.to == "safetensors" else {}
     if left_out:
         names = ", ".join(f"{name} ({kind})" for name, kind in left_out.items())
-        print(f"emad.migrate: left out, for safetensors files have no such tensors: {names}", file=sys.stderr)
+        print(f"emad.migrate: left out tensors that safetensors cannot store: {names}", file=sys.stderr)
         loaded.tensors = {name: tensor for name, tensor in loaded.tensors.items() if name not in left_out}
     _warn_if_unnamed(loaded)
     save(loaded, options.to, sys.stdout.buffer, schedule=options.schedule)
@@ -613,7 +623,7 @@ def main(arguments: Optional[Sequence[str]] = None) -> int:
     options = parser.parse_args(arguments)
     logging.basicConfig(format="emad.migrate: %(message)s")
     if bool(options.to) != bool(options.output):
-        parser.error("--to KIND and -o FILE belong together")
+        parser.error("--to KIND and -o FILE must be given together")
     try:
         _run(options)
     except (Error, OSError, ImportError, TypeError, ValueError) as error:

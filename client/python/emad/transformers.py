@@ -389,7 +389,11 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # mypy does not see t
             self._save_average(checkpoint)
         save = functools.partial(self._save_model, output_dir, *arguments, **options)
         with self._raw_weights() if checkpoint is not None else nullcontext():
-            result = self._with_average(save, "this saves the raw weights") if self._is_stopped else save()
+            result = (
+                self._with_average(save, "this saves the raw weights instead of the EMA")
+                if self._is_stopped
+                else save()
+            )
         if checkpoint is not None:
             self._complete(checkpoint)
         return result

@@ -92,7 +92,9 @@ def test_a_replica_waits_for_rank_0_while_that_makes_an_earlier_ema(store, monke
 
 
 def test_a_collective_that_pytorch_gives_up_says_whom_it_lacked(store):
-    lacked = pytest.raises(RuntimeError, match=r"given up waiting for rank 1 at node 1 \(b\).*It says: Timed out")
+    lacked = pytest.raises(
+        RuntimeError, match=r"given up waiting for rank 1 at node 1 \(b\).*PyTorch's error: Timed out"
+    )
     with lacked, Meeting("average", 0, NAMES).collective():
         raise RuntimeError("Timed out")
 

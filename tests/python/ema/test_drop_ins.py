@@ -152,7 +152,7 @@ def test_another_number_of_parameters_is_refused(client, name, model):
     with ExponentialMovingAverage(model.parameters(), 0.9, name=name, client=client) as ema:
         with pytest.raises(ValueError, match="2 parameters.*6"):
             ema.update(list(model.parameters())[:2])
-        with pytest.raises(ValueError, match="2 shadows.*6"):
+        with pytest.raises(ValueError, match="2 tensors.*shadow_params.*6"):
             ema.load_state_dict({**ema.state_dict(), "shadow_params": ema.shadow_params[:2]})
         with pytest.raises(emad.ManifestError, match="param.0.*in the state"):
             ema.load_state_dict({**ema.state_dict(), "shadow_params": [torch.zeros(1)] * 6})

@@ -233,7 +233,7 @@ def test_weights_are_no_average_where_a_training_has_none():
     assert_same(
         emad.migrate.load({**state, "optimizer": None}).tensors, WEIGHTS
     )  # YOLO has put the average there at the end
-    with pytest.raises(emad.ArgumentError, match=r"it holds 'model' \(9 tensors\): key="):
+    with pytest.raises(emad.ArgumentError, match=r"the checkpoint holds 'model' \(9 tensors\): .*key="):
         emad.migrate.load({**state, "optimizer": {"state": {}}})
 
 
@@ -252,7 +252,7 @@ def test_one_of_several_averages_is_named():
     """As imagen-pytorch stores those of its networks."""
     state = {**prefixed("0.", EMA_PYTORCH), **prefixed("1.", EMA_PYTORCH)}
     for checkpoint, key in (({"model": WEIGHTS, "ema": state}, "ema"), (state, "")):
-        with pytest.raises(emad.ArgumentError, match=r"2 averages: .*strip='0\.ema_model\.'"):
+        with pytest.raises(emad.ArgumentError, match=r"2 EMAs: .*strip='0\.ema_model\.'"):
             emad.migrate.load(checkpoint)
         assert_same(emad.migrate.load(checkpoint, key=key, strip="0.ema_model.").tensors, AVERAGE)
 
@@ -261,7 +261,7 @@ def test_names_without_points_are_told_and_restored(caplog):
     """Of Stable Diffusion's average, if the weights that have them are not beside it."""
     alone = lightning({name: tensor for name, tensor in lit_ema().items() if name.startswith("model_ema.")})
     assert len(emad.migrate.load(alone).tensors) == len(PARAMETERS)
-    assert "names lack their points" in caplog.text and "module=model" in caplog.text
+    assert "names have lost their dots" in caplog.text and "module=model" in caplog.text
     caplog.clear()
     assert_same(emad.migrate.load(alone, module=EMA).tensors, PARAMETERS)
     inside = lightning(
@@ -303,7 +303,7 @@ def test_an_average_among_the_weights_is_taken_alone(tmp_path):
     }
     assert_same(emad.migrate.load(layers).tensors, layers)
     several = {**prefixed("emas.0.", EMA_PYTORCH), **prefixed("emas.1.", EMA_PYTORCH)}
-    with pytest.raises(emad.ArgumentError, match=r"2 averages: strip='emas\.0\.ema_model\.'"):
+    with pytest.raises(emad.ArgumentError, match=r"2 EMAs: pass strip='emas\.0\.ema_model\.'"):
         emad.migrate.load(several)
     assert_same(emad.migrate.load(several, strip="emas.1.ema_model.").tensors, AVERAGE)
 
@@ -387,9 +387,7 @@ def test_a_numbered_average_gets_the_names_of_the_weights():
     both = {**weights, **prefixed("ema.", numbered)}
     assert_same(emad.migrate.load(both).tensors, expected)
     both = dict(sorted(both.items()))
-    with pytest.raises(
-        emad.ArgumentError, match=r"'ema\.\*', which is probably an average, .* strip='ema\.', module=model"
-    ):
+    with pytest.raises(emad.ArgumentError, match=r"'ema\.\*', which is probably an EMA.* strip='ema\.', module=model"):
         emad.migrate.load(both)
     assert_same(emad.migrate.load(both, strip="ema.", module=module).tensors, expected)
 
@@ -399,7 +397,7 @@ def test_a_weight_without_an_average_is_left_out_and_named(caplog):
     averages = {name: torch.ones(2) for name in ("a.weight", "a.bias")}
     both = {**weights, **{f"{name}_ema": value for name, value in averages.items()}}
     assert_same(emad.migrate.load(both).tensors, {**averages, "b.running_mean": torch.zeros(2)})
-    assert "left out, for they have no average: 'b.weight'" in caplog.text
+    assert "has no EMA of them: 'b.weight'" in caplog.text
     for part in (lit_ema(), {**prefixed("model.", WEIGHTS), **prefixed("model_ema.", AVERAGE)}):
         caplog.clear()
         emad.migrate.load(part)
@@ -412,14 +410,14 @@ def test_a_weight_without_an_average_is_left_out_and_named(caplog):
             }
         )
         assert (
-            "left out, for they have no average: 'text_encoder.0.weight', 'text_encoder.1.weight', "
+            "has no EMA of them: 'text_encoder.0.weight', 'text_encoder.1.weight', "
             "'text_encoder.2.weight' and 2 more" in caplog.text
         )
 
 
 def test_several_averages_of_the_same_weights_are_asked_for(caplog):
     state = {**prefixed("net.", WEIGHTS), **prefixed("ema_fast.", AVERAGE), **prefixed("ema_slow.", AVERAGE)}
-    with pytest.raises(emad.ArgumentError, match=r"several averages of the same weights: .*'ema_fast\.', 'ema_slow\.'"):
+    with pytest.raises(emad.ArgumentError, match=r"several EMAs of the same weights: .*'ema_fast\.', 'ema_slow\.'"):
         emad.migrate.load(state)
     assert_same(emad.migrate.load(state, strip="ema_slow.").tensors, AVERAGE)
     for checkpoint in ({"state_dict": state}, lightning(state)):
@@ -433,9 +431,9 @@ def test_several_averages_of_the_same_weights_are_asked_for(caplog):
         **prefixed("G_ema.", AVERAGE),
     }
     assert_same(emad.migrate.load(state).tensors, AVERAGE)
-    assert "'G_ema.*' was taken, and other averages were left out: 'D_ema.*'" in caplog.text
+    assert "'G_ema.*' was loaded, and the checkpoint's other EMAs were left out: 'D_ema.*'" in caplog.text
     assert_same(emad.migrate.load({"G": WEIGHTS, "G_ema": AVERAGE, "D_ema": WEIGHTS}).tensors, AVERAGE)
-    assert "other averages were left out: key= (--key) takes one of 'D_ema'" in caplog.text
+    assert "other EMAs were left out: key= (--key) takes one of 'D_ema'" in caplog.text
 
 
 def test_the_way_out_that_is_named_for_weights_without_a_checkpoint_works(tmp_path):
@@ -473,7 +471,9 @@ def test_a_teacher_beside_its_student_is_told(caplog):
 def test_numbers_beside_tensors_are_left_out_and_other_tensors_are_not():
     assert_same(emad.migrate.load({**AVERAGE, "epoch": 3, "arch": "resnet18", "classes": ["a", "b"]}).tensors, AVERAGE)
     state = {"ema": {"backbone": AVERAGE, "scale": torch.ones(1)}}
-    with pytest.raises(emad.ArgumentError, match=r"it holds 'ema\.backbone' \(9 tensors\), 'ema' \(1 tensors\)"):
+    with pytest.raises(
+        emad.ArgumentError, match=r"the checkpoint holds 'ema\.backbone' \(9 tensors\), 'ema' \(1 tensors\)"
+    ):
         emad.migrate.load(state, key="ema")
 
 
@@ -494,7 +494,7 @@ def test_a_layer_called_module_is_none_of_a_wrapper():
     for own in (state, prefixed("module.", state)):  # saved in its wrapper
         assert_same(emad.migrate.load(own).tensors, {"w": torch.ones(2), "module_.w": torch.zeros(2)})
     with pytest.raises(
-        emad.ManifestError, match=r"'w' and '_orig_mod\.w' of the state are both 'w'.*hand over the state without one"
+        emad.ManifestError, match=r"'w' and '_orig_mod\.w' of the state are both 'w'.*delete or rename one"
     ):
         emad.migrate.load({"w": torch.ones(2), "_orig_mod.w": torch.ones(2)})
 
@@ -539,7 +539,7 @@ def test_all_files_of_a_model_are_read(tmp_path):
     (tmp_path / files[1]).unlink()
     for path in (tmp_path, tmp_path / files[0]):
         with pytest.raises(
-            emad.ArgumentError, match="2 files, of which model-00002-of-00002.safetensors are not there"
+            emad.ArgumentError, match="2 files, but these are missing: model-00002-of-00002.safetensors"
         ):
             emad.migrate.load(path)
 
@@ -580,7 +580,7 @@ def test_the_average_in_a_checkpoint_s_folder_is_taken(tmp_path):
     assert_same(emad.migrate.load(tmp_path).tensors, AVERAGE)
     (tmp_path / "text_ema").mkdir()
     safetensors.save_file(AVERAGE, tmp_path / "text_ema" / "model.safetensors")
-    with pytest.raises(emad.ArgumentError, match="several averages: name one of text_ema, unet_ema"):
+    with pytest.raises(emad.ArgumentError, match="several EMAs: name one of text_ema, unet_ema"):
         emad.migrate.load(tmp_path)
 
 
@@ -621,7 +621,7 @@ def test_the_average_among_a_folder_s_models_is_taken(tmp_path, name):
     torch.save(WEIGHTS, tmp_path / name.replace(".safetensors", ".bin"))
     assert_same(emad.migrate.load(tmp_path).tensors, AVERAGE)
     safetensors.save_file(AVERAGE, tmp_path / "model_ema_0.9999.safetensors")
-    with pytest.raises(emad.ArgumentError, match="several averages: name one of"):
+    with pytest.raises(emad.ArgumentError, match="several EMAs: name one of"):
         emad.migrate.load(tmp_path)
 
 

@@ -200,7 +200,7 @@ def test_of_weights_and_average_in_one_file_one_is_taken(run, client, name, tmp_
         {"net.w": np.ones(3, np.float32), "ema_net_w": np.ones(3, np.float32)}, tmp_path / "mmcv.safetensors"
     )
     assert (
-        "nothing in it tells which are the averages"
+        "does not record which is the EMA"
         in run("import", name, tmp_path / "mmcv.safetensors", "--replace", status=65).stderr
     )
     joined = {"net.x.w": np.ones(3, np.float32), "net_ema.x_w": np.full(3, 2.5, np.float32)}
@@ -252,7 +252,7 @@ def test_import_says_what_it_lacks_and_runs_nothing(run, name, tmp_path):
     torch = pytest.importorskip("torch")
     torch.save({"nets": {"teacher": {"w": torch.ones(3)}}, "x" * 900: 3}, tmp_path / "unknown.pt")
     done = run("import", name, tmp_path / "unknown.pt", status=65, EMAD_PYTHON=warm_python(), PATH="/nowhere")
-    assert "'nets.teacher' (1 tensors): key= (--key) takes one" in done.stderr
+    assert "'nets.teacher' (1 tensors): choose one with key= (--key)" in done.stderr
     torch.save({"model_ema": {"w": torch.ones(3)}, "more": Runs(tmp_path / "ran")}, tmp_path / "unsafe.pt")
     (tmp_path / "emad").mkdir()
     (tmp_path / "emad" / "__init__.py").write_text(f"import os; os.mkdir({str(tmp_path / 'ran')!r})")

@@ -487,7 +487,7 @@ def test_an_assumed_schedule_is_called_so_until_somebody_names_one(client, name,
     assert not caplog.records
     emad.migrate.start(client, name, loaded)
     assert [record.levelname for record in caplog.records] == ["WARNING"]
-    assert f"does not tell the average's schedule: '{usual}' is taken" in caplog.text and "--profile" in caplog.text
+    assert f"does not record the EMA's schedule: '{usual}' is taken" in caplog.text and "--profile" in caplog.text
     loaded.schedule = "yolo:decay=0.999,tau=2000"
     emad.migrate.start(client, name, loaded)
     assert not loaded.is_schedule_assumed and len(caplog.records) == 1

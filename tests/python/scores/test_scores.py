@@ -156,7 +156,7 @@ def test_names_tell_which_scores_are_better_and_nan_is_never_the_best(reached, t
     push(trainer, 1)
     score(reached, name, accuracy=math.nan)
     assert reached.scores(name)["accuracy"]["best"] is None
-    with pytest.raises(emad.NoVersionError, match="no score 'accuracy' .* finite"):
+    with pytest.raises(emad.NoVersionError, match="no best version for 'accuracy'.* NaN or infinite"):
         reached.view(name, best="accuracy")
     score(reached, name, **{"val/loss": 3, "places": 3, "FID50k": 3})
     with reached.view(name) as view:

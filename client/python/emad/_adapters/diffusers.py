@@ -379,7 +379,7 @@ class EMAModel(LateAdapter):
             hook(_unregistered[self])
 
     def _start(self) -> Engine:
-        raise NoModelError("this EMAModel has not started yet: call this after its first step()")
+        raise NoModelError("this EMAModel has not started yet: call its step() first")
 
     def _follow(self, parameters: Sequence[torch.Tensor]) -> None:
         """Registers the EMA with the daemon, or adapts it to changed parameters or settings.

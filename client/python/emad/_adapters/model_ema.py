@@ -67,7 +67,7 @@ def _warns_of_third(construct: Any) -> Any:
     def call(self: Any, *arguments: Any, **options: Any) -> None:
         if len(arguments) > 2:
             third = f"{number(arguments[2], 'updates'):.15g}"
-            text = f"in YOLOv5 and Ultralytics it is tau: write updates={third} or tau={third}"
+            text = f"in YOLOv5 and Ultralytics it is tau: write updates={third} or tau={third} to say which you mean"
             warn(f"the third argument of ModelEMA is updates, as in YOLOv7; {text}", UsageWarning)
         construct(self, *arguments, **options)
 
@@ -325,7 +325,8 @@ class ModelEMA(ModuleAverage):
         texts = [f"{key}={value!r}".removesuffix(".0") for key, (value, default) in given.items() if value != default]
         if ignored := [text for text in texts if text not in pairs]:
             warn(
-                f"ignoring {', '.join(ignored)}, because schedule='{own}' is given: write it into the schedule",
+                f"ignoring {', '.join(ignored)}, because schedule='{own}' is given: put such settings into the "
+                "schedule string",
                 UsageWarning,
             )
         return Schedule(own)

@@ -259,7 +259,7 @@ class ExponentialMovingAverage(Adapter):
         if not state_dict.keys() >= {"decay", "num_updates", "shadow_params", "collected_params"}:
             raise foreign_state("ExponentialMovingAverage", "'decay', 'num_updates' and 'shadow_params'", state_dict)
         decay, count = _checked(state_dict["decay"]), state_dict["num_updates"]
-        shadows = self._as_many(state_dict["shadow_params"], "shadows in the state")
+        shadows = self._as_many(state_dict["shadow_params"], "tensors in state_dict['shadow_params']")
         # If a parameter has been freed, check the shape against its EMA tensor instead.
         chosen = [
             self.shadow_params[index] if one is None else one for index, one in enumerate(self._parameters.alive())
@@ -267,7 +267,7 @@ class ExponentialMovingAverage(Adapter):
         self._check_shapes(shadows, chosen, "the state")
         collected = state_dict["collected_params"]
         if collected is not None:
-            stored = self._as_many(collected, "stored parameters in the state")
+            stored = self._as_many(collected, "tensors in state_dict['collected_params']")
             collected = [
                 like.detach() if is_unreadable(like) else to_cpu(one, like.dtype, copy=True)
                 for one, like in zip(stored, chosen)

@@ -148,7 +148,7 @@ class DiskCheck:
                 time.sleep(_FIRST_POLL_SECONDS)
         except (Error, OSError) as error:
             _log.warning(
-                "'%s': the last steps may not be on disk, because the daemon was lost while it wrote them: %s",
+                "'%s': the last steps may not be on disk, because the daemon was lost while writing the EMA: %s",
                 self._name,
                 error,
             )
@@ -159,5 +159,7 @@ def warn_at_exit(cause: str) -> None:
     if any(reported in cause for reported in _causes_at_close):
         return
     _causes_at_exit.add(cause)
-    retries = "The daemon keeps them in memory and tries again for an hour, unless it is killed; then they are lost"
+    retries = (
+        "The daemon keeps the EMAs in memory and tries again for an hour. If it is killed, the unsaved updates are lost"
+    )
     print(f"emad: the EMAs are not on disk yet: {cause}. {retries}. {_ADVICE}", file=sys.stderr)

@@ -14,7 +14,7 @@ _log = logging.getLogger("emad")
 
 _VOLATILE = {
     "tmpfs": "is on a tmpfs, so the checkpoints are lost with the job, the container or the next reboot",
-    "container": "is in the container's own layer, so the checkpoints are lost with the container",
+    "container": "is in the container's own layer, not on a volume, so the checkpoints are lost with the container",
 }
 
 

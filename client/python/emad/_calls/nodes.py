@@ -275,7 +275,8 @@ def _check_together(clients: Sequence[Connection], views: Sequence[View]) -> Non
     if len(launches) > 1:
         one, other, *_ = launches.values()
         raise ManifestError(
-            f"the shards at {other.url} and {one.url} cannot be joined: two jobs have continued this run separately"
+            f"the shards at {other.url} and {one.url} cannot be joined: two jobs have continued this run separately. "
+            "Pass only the daemons of one job"
         )
 
 
@@ -284,7 +285,7 @@ def _warn_of_skipped_tensors(model: str, urls: Sequence[str], views: Sequence[Vi
     if len(set(steps)) > 1:
         warn(
             f"'{model}': {urls[steps.index(max(steps))]} has skipped tensors with NaN or infinite values at step "
-            f"{max(steps)}, and other nodes have averaged their shards of that step"
+            f"{max(steps)}, so that step is averaged into only some of the EMA's shards"
         )
 
 
@@ -367,7 +368,9 @@ def _check_whole(boxes: Sequence[NodeBox], where: str) -> None:
     """Raises ManifestError unless the slices together cover their tensor."""
     tensor, shape = boxes[0].tensor, boxes[0].shape
     if any(box.shape != shape for box in boxes):
-        raise ManifestError(f"tensor '{tensor}' has several shapes: {sorted({box.shape for box in boxes})} at {where}")
+        raise ManifestError(
+            f"the daemons disagree on the shape of tensor '{tensor}': {sorted({box.shape for box in boxes})} at {where}"
+        )
     gap = gap_in(shape, tuple((box.offset, box.extent) for box in boxes))
     if gap is not None:
         raise ManifestError(

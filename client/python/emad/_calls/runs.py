@@ -33,6 +33,7 @@ def find_version(history: Mapping[str, Any], run: str, best: str | None) -> Stor
     kept = {name: score for name, score in row["best"].items() if score and score["model"]}
     if best not in kept:
         raise NoVersionError(
-            f"run {run} of '{model}' has no version with a best {best}; it has: {', '.join(kept) or 'none'}"
+            f"run {run} of '{model}' has no version saved as the best for the metric {best}; it has best versions "
+            f"for: {', '.join(kept) or 'none'}"
         )
     return StoredVersion(kept[best]["model"], kept[best]["profile"])

@@ -44,7 +44,7 @@ def open_view(
 
     def all_gather(mine: Any) -> list[Any]:
         every: list[Any] = [None] * torch.distributed.get_world_size(group)
-        with warn_if_slow("the view", lambda: "the other ranks of its process group, which must open it too"):
+        with warn_if_slow("the view", lambda: "the other ranks of its process group, which must also call view()"):
             torch.distributed.all_gather_object(every, mine, group=group)
         return every
 
@@ -72,7 +72,7 @@ def open_view(
             if has_failed_for_good:
                 raise failure or Error(f"rank {rank} could not open step {choice.step}: {one.error}")
         if choice.is_last:
-            raise RevokedError(f"step {choice.step} was replaced while it was being opened: try again")
+            raise RevokedError(f"step {choice.step} of the EMA was replaced while it was being opened: try again")
 
 
 class _Chooser:

@@ -218,7 +218,10 @@ class DevicePusher:
         deadline = None if timeout is None else time.monotonic() + timeout
         while self._stages.settle(SLICE_SECONDS) == _abi.EMAD_ETIMEOUT:
             if deadline is not None and time.monotonic() >= deadline:
-                raise TimeoutError(f"timed out after {timeout:g} s while sending the latest weights to the daemon")
+                raise TimeoutError(
+                    f"timed out after {timeout:g} s while sending the latest weights to the daemon, so the EMA may "
+                    "lack the last updates. Retry with a longer timeout, or check the daemon with `emactl doctor`"
+                )
         self._abandon()
 
     def close(self) -> None:

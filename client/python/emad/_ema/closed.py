@@ -55,9 +55,9 @@ class LastVersion(NamedTuple):
                 if is_same or shown.get("provisional"):
                     if step < self.step or not is_same:
                         text = (
-                            f"the daemon has it only up to step {step} of {self.step}"
+                            f"the daemon has it only up to step {step} of {self.step}, so reads return older values"
                             if is_same
-                            else "another job has since loaded other values into it"
+                            else "another job has since loaded other values into it, so reads return that job's values"
                         )
                         warn(f"'{self.name}': this EMA is closed, and {text}", DaemonWarning)
                     return found

@@ -158,7 +158,11 @@ class Engine:
         if session.topology.follows:
             return "averaged by rank 0 of DistributedDataParallel" + session.source.report()
         is_open = session.record.phase is Phase.PENDING and session.options.resume is None
-        absent = "the existing run has other tensors" if session.has_name else "not registered until the next update"
+        absent = (
+            "the existing run has other tensors than this model"
+            if session.has_name
+            else "not registered until the next update"
+        )
         text = absent if session.trainer is None else session.trainer.report
         return (
             text
@@ -502,7 +506,7 @@ class Engine:
         self.session = session = open_session(weights, options, setup)
         self.lock, topology, source = session.lock, session.topology, session.source
         session.optimizers = list(map(weakref.ref, optimizers))
-        session.has_optimizer = any(topology.gather("who has an optimizer", bool(optimizers)))
+        session.has_optimizer = any(topology.gather("check which ranks have an optimizer", bool(optimizers)))
         self.turns = Turns(session.lock)
         self.pusher = pusher = Pusher(session, self.turns)
         session.before_close = weakly(pusher.leave)

@@ -432,7 +432,7 @@ class Reader:
                 opened, file = session.topology.together(lambda: (views(), target()), "read its shard of the EMA")
                 exported = nodes_save.save(plan, opened, file, tied_once)
                 session.topology.together(completion.close, "save the EMA")
-        sizes = plan.all_gather("the size of the file", plan.is_first and os.path.getsize(path))
+        sizes = plan.all_gather("compute the size of the file", plan.is_first and os.path.getsize(path))
         exported = exported._replace(bytes=sizes[0])
         if plan.is_first:
             tell_overflow(exported, session.name, served_name(served_number(dtype)), path)

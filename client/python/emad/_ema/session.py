@@ -270,7 +270,7 @@ class Session:
             specification, mine, refusal = self.topology.together(
                 lambda: self._join(resume, updates, first_step, preferred), "register its shard of the model"
             )
-        per_rank = self.topology.gather("how the run differs", (mine, str(refusal)))
+        per_rank = self.topology.gather("compare the model with the stored run", (mine, str(refusal)))
         mismatch, text = max(per_rank, key=lambda one: _WORST_LAST.index(one[0]))
         if mismatch in ("layout", "tensors"):
             self._close_trainer()
@@ -321,7 +321,7 @@ class Session:
                 self._registered_rules = self.source.rules()
             profiles = self.profiles(rules=self._registered_rules)
             is_changed = self.topology.together(lambda: trainer.reschedule(profiles), "change the schedule")
-            if all(self.topology.gather("who has changed the schedule", is_changed)):
+            if all(self.topology.gather("check that all ranks have changed the schedule", is_changed)):
                 self.commit(mismatch="none")
                 return
         self.adapt()

@@ -102,8 +102,8 @@ class ShadowModel:
             if needs_new_copy:
                 if not is_supported():
                     text = (
-                        "emad cannot tell when the averaged module is read, so every update now refreshes it, which "
-                        "is slower"
+                        "emad cannot tell when the EMA copy of the model (ema.ema) is read, so every update now "
+                        "refreshes that copy, which is slower"
                     )
                     _log.warning("with PyTorch %s %s", torch.__version__, text)
                 self.fence()
@@ -250,7 +250,7 @@ class ShadowModel:
             name = canonical_name(place.name)
             if name not in own or own[name].shape != place.raw().shape:
                 raise ManifestError(
-                    f"the module does not match the EMA '{source.name}': it has "
+                    f"the EMA copy of the model (ema.ema) does not match the EMA '{source.name}': it has "
                     f"{'a different' if name in own else 'no'} '{name}'. Change the model itself, and create a new "
                     f"{source.owner} with name={source.name!r} and resume='adapt'"
                 )

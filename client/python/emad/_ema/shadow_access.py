@@ -189,7 +189,10 @@ class ShadowAccess:
     def _warn_stale(self, error: Exception) -> None:
         trouble, self._failed_read = self._pusher.trouble, self._session.record.count.updates
         if not self.shadow.is_current and trouble.warning.take():
-            text = f"the averaged module of '{self._session.name}' could not be refreshed to update {self._failed_read}"
+            text = (
+                f"'{self._session.name}': the EMA copy of the model (ema.ema) could not be refreshed to update "
+                f"{self._failed_read}"
+            )
             warn(f"{text}, and still has older values: {error}", DaemonWarning)
 
 

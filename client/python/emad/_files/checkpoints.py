@@ -116,7 +116,7 @@ def _warn_other_emas(state: Mapping[str, Any], name: str) -> None:
     others = [key for key in others if isinstance(state[key], Mapping) and are_tensors(state[key])]
     if others:
         _log.warning(
-            "'%s' was taken, and other averages were left out: key= (--key) takes one of '%s'",
+            "the EMA '%s' was loaded, and the checkpoint's other EMAs were left out: key= (--key) takes one of '%s'",
             name,
             "', '".join(others[:3]),
         )
@@ -182,8 +182,8 @@ def _mmengine_read(state: Mapping[str, Any]) -> Loaded | None:
         return None
     if not beside:
         raise ArgumentError(
-            "'ema_state_dict' of mmengine has the weights, and 'state_dict' lacks their averages: "
-            "key= (--key) takes either"
+            "this mmengine checkpoint has the raw weights in 'ema_state_dict', but no EMA of them in 'state_dict': "
+            "choose the entry to load with key= (--key)"
         )
     return Loaded(named(beside), "mmengine", _first_count(other, ("steps", "n_averaged")))
 
@@ -204,7 +204,10 @@ def _is_exchanged(state: Mapping[str, Any], beside: Mapping[str, Any]) -> bool:
         return True
     # "iter" suggests a checkpoint of mmengine, but other programs write that key too. So assume no swap, and warn.
     if beside and "iter" in meta:
-        _log.warning("'ema_state_dict' was taken. If mmengine's hook has saved it, key='state_dict' (--key) is the EMA")
+        _log.warning(
+            "'ema_state_dict' was taken as the EMA. If mmengine's EMAHook saved this checkpoint, the EMA is in "
+            "'state_dict' instead: pass key='state_dict' (--key)"
+        )
     return False
 
 
@@ -252,7 +255,11 @@ def _left_out(weights: Iterable[str], averaged: Collection[str]) -> list[str]:
 def _warn_left_out(names: Sequence[str]) -> None:
     if names:
         more = f" and {len(names) - 3} more" if len(names) > 3 else ""
-        _log.warning("left out, for they have no average: '%s'%s", "', '".join(names[:3]), more)
+        _log.warning(
+            "these tensors are left out, because the checkpoint has no EMA of them: '%s'%s",
+            "', '".join(names[:3]),
+            more,
+        )
 
 
 def _mmcv_sides(weights: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
@@ -273,13 +280,13 @@ def _mmcv_read(state: Mapping[str, Any]) -> Loaded | None:
     counts = [sum(int(value) for name, value in side.items() if name.endswith("num_batches_tracked")) for side in sides]
     if counts[0] == counts[1]:
         raise ArgumentError(
-            "it holds each weight twice, as 'conv.weight' and 'ema_conv_weight', and nothing in it tells which are the averages. mmcv "
-            "has exchanged them in the checkpoints of whole epochs: there key='state_dict' (--key) takes the averages, elsewhere "
-            "key='state_dict.ema_'"
+            "the checkpoint holds each weight twice, as in 'conv.weight' and 'ema_conv_weight', and does not record "
+            "which is the EMA. If mmcv saved it at the end of an epoch, pass key='state_dict' (--key); otherwise "
+            "pass key='state_dict.ema_'"
             + (
                 ""
                 if "state_dict" in state
-                else "; for that, save the tensors again as torch.save({'state_dict': tensors}, FILE)"
+                else "; to use key=, first save the tensors again as torch.save({'state_dict': tensors}, FILE)"
             )
         )
     meta = state.get("meta")
@@ -391,8 +398,9 @@ def beside_weights(state: Mapping[str, Any], from_lightning: bool, key: str = ""
                 )
                 if is_unnamed_copy:
                     raise ArgumentError(
-                        f"it holds a list of tensors, '{prefix}*', which is probably an average, and does not tell the names of these: "
-                        f"load(..., {key}strip='{prefix}', module=model) in Python finds them out"
+                        f"the checkpoint holds a list of unnamed tensors, '{prefix}*', which is probably an EMA. To "
+                        f"name them after your model's parameters, call emad.migrate.load(..., {key}strip='{prefix}', "
+                        "module=model)"
                     )
             is_most = is_large and have_names(shapes, loaded.tensors, str(own), 0.5)
             own = own if is_most else prefix_of_weights(shapes, loaded.tensors) if is_large else None
@@ -407,7 +415,8 @@ def beside_weights(state: Mapping[str, Any], from_lightning: bool, key: str = ""
         if len(found) > 1:
             left = ", ".join(f"'{prefix}*'" for prefix in list(found)[1:4])
             _log.warning(
-                "'%s*' was taken, and other averages were left out: %s: %sstrip= (--strip) takes one of them",
+                "the EMA '%s*' was loaded, and the checkpoint's other EMAs were left out: %s: %sstrip= (--strip) "
+                "takes one of them",
                 first,
                 left,
                 key,
@@ -439,7 +448,7 @@ def _together(found: Mapping[str, tuple[str | None, Loaded]], others: Iterable[s
     if len(set(prefixes)) < len(found):
         listed = ", ".join(f"'{prefix}'" for prefix in list(found)[:8])
         raise ArgumentError(
-            f"it holds several averages of the same weights: {key}strip= (--strip) takes one of {listed}"
+            f"the checkpoint holds several EMAs of the same weights: {key}strip= (--strip) takes one of {listed}"
         )
     (first, (own, loaded)), *more = found.items()
     # Decide whether the first EMA covers just one layer. It does if it looks like a layer (it is stored as "conv1.ema",
@@ -482,7 +491,8 @@ def _check_one(tensors: Mapping[str, Any], key: str = "") -> None:
     several = [name[: -len("initted")] for name in map(str, tensors) if name.endswith(".initted")]
     if len(several) > 1:  # This is ema_pytorch's PostHocEMA, or a list of EMAs.
         raise ArgumentError(
-            f"it holds {len(several)} averages: {key}strip='{several[0]}ema_model.' (--strip) takes the first one"
+            f"the checkpoint holds {len(several)} EMAs: pass {key}strip='{several[0]}ema_model.' (--strip) to load "
+            "the first one"
         )
 
 
@@ -503,8 +513,9 @@ def _twice(tensors: Mapping[str, torch.Tensor]) -> str:
     twins = _marked(tensors)
     if twins:
         return (
-            f"names like '{next(iter(twins.values()))}' ({len(twins)} of {len(tensors)}) are those of averages, and all tensors were taken as "
-            "one model: if they are averages, save the file again without them, or without their weights"
+            f"names like '{next(iter(twins.values()))}' ({len(twins)} of {len(tensors)}) look like EMA tensors, but "
+            "all tensors were loaded as one model. If the file mixes raw and EMA weights, save it again with only "
+            "one of the two"
         )
     # Look for a student and its teacher, or an online and a target network.
     attributes, others = _attributes(_unwrapped(tensors), _TEACHER.fullmatch)
@@ -512,8 +523,8 @@ def _twice(tensors: Mapping[str, torch.Tensor]) -> str:
         own = prefix_of_weights(shapes_of(others), named(part)) if len(part) * _LEAST_PART >= len(tensors) else None
         if own is not None:
             return (
-                f"all tensors were taken, {len(part)} of them twice, as '{own}*' and '{prefix}*', of which one is probably the "
-                f"other's average: strip='{prefix}' (--strip) takes that alone"
+                f"all tensors were taken, {len(part)} of them twice, as '{own}*' and '{prefix}*'. One set is probably "
+                f"the EMA of the other: pass strip='{prefix}' (--strip) to load only '{prefix}*'"
             )
     return ""
 
@@ -534,7 +545,9 @@ def part(state: Mapping[str, Any], key: str) -> Any:
                 found, rest = inside[name], ".".join(pieces[count:])
                 break
         else:
-            raise ArgumentError(f"there is no '{key}' in it; {parts_text(state) or 'nor anything like a state'}")
+            raise ArgumentError(
+                f"there is no '{key}' in the checkpoint; {parts_text(state) or 'no state_dict was found in it either'}"
+            )
     return _mmcv_sides(found)[0] if isinstance(found, Mapping) and _twins(found) else found
 
 
@@ -587,7 +600,7 @@ def parts_text(state: Any, path: str = "") -> str:
         return ""
     listed = ", ".join(f"'{path}' ({count} tensors)" for path, count in found[:8])
     more = f" and {len(found) - 8} more" if len(found) > 8 else ""
-    return f"it holds {listed}{more}: key= (--key) takes one"
+    return f"the checkpoint holds {listed}{more}: choose one with key= (--key)"
 
 
 def strip(tensors: dict[str, torch.Tensor], prefix: str) -> dict[str, torch.Tensor]:

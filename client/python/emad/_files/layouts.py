@@ -98,8 +98,8 @@ def named(state: Mapping[str, Any], prefix: str = "") -> Dict[str, torch.Tensor]
             raise ArgumentError(f"'{prefix}{full}' of the state is a {type(own[full]).__qualname__}; a tensor was expected")
         if name in tensors:
             raise ManifestError(
-                f"'{prefix}{firsts[name]}' and '{prefix}{full}' of the state are both '{name}' without what wrappers add to names: "
-                "hand over the state without one of them, or with another name for it"
+                f"'{prefix}{firsts[name]}' and '{prefix}{full}' of the state are both '{name}' once wrapper prefixes "
+                "are removed: delete or rename one of the two"
             )
         tensors[name], firsts[name] = own[full].detach(), full
     return tensors
@@ -131,8 +131,8 @@ def _values_of(average: Loaded, name: str) -> Dict[str, float]:
         raise ArgumentError(str(error)) from error
     if found != name:
         raise ArgumentError(
-            f"a state of the kind '{name}' stores the settings of that library's schedule, but this EMA's schedule is "
-            f"{average.schedule or 'unknown'}: pass the one to continue with, as schedule='{name}:decay=...' (--schedule)"
+            f"exporting to '{name}' needs that library's kind of schedule, but this EMA's schedule is "
+            f"{average.schedule or 'unknown'}: pass schedule='{name}:decay=...' (--schedule)"
         )
     values = dict(_DEFAULTS[name])
     for pair in filter(None, keys.split(",")):
@@ -141,13 +141,15 @@ def _values_of(average: Loaded, name: str) -> Dict[str, float]:
         if key in values:
             values[key] = float(value)
         elif key not in _COMMON_KEYS:
-            raise ArgumentError(f"'{name}' has no key '{key}' that is stored; there are {', '.join(values)}")
+            raise ArgumentError(
+                f"the schedule key '{key}' cannot be exported to '{name}'; the supported keys are {', '.join(values)}"
+            )
     return values
 
 
 def _count_of(average: Loaded) -> int:
     if average.updates is None:
-        raise ArgumentError("the average does not tell how often it was updated; name it: updates=")
+        raise ArgumentError("the EMA's number of updates is unknown: pass updates=")
     return int(average.updates)
 
 
@@ -158,7 +160,7 @@ def _names_of(average: Loaded, module: Optional[torch.nn.Module]) -> Dict[str, s
     names = {canonical: name for name, canonical in _names_in(module).items()}
     for name in average.tensors:
         if name not in names:
-            raise ManifestError(f"tensor '{name}' of the average is not among those of the module")
+            raise ManifestError(f"tensor '{name}' of the EMA is not in the model passed as module=")
     return names
 
 
@@ -204,7 +206,8 @@ def list_read(parameters: Any, module: Optional[torch.nn.Module]) -> Dict[str, t
         names = _parameter_names(module)
     if len(names) != len(parameters):
         raise ManifestError(
-            f"the state holds {len(parameters)} parameters, but the module has {len(names)}: were they all averaged?"
+            f"the state holds {len(parameters)} parameters, but the module has {len(names)}: pass a module= that has "
+            "exactly the parameters that were averaged"
         )
     return named(dict(zip(names, parameters)))
 
@@ -214,7 +217,7 @@ def _list_write(average: Loaded, module: Optional[torch.nn.Module]) -> List[torc
         order = _parameter_names(module)
         for name in order:
             if name not in average.tensors:
-                raise ManifestError(f"parameter '{name}' of the module is not in the average")
+                raise ManifestError(f"parameter '{name}' of the model passed as module= is not in the EMA")
     else:
         if not all(re.fullmatch(r"param\.\d+", name) for name in average.tensors):
             raise ArgumentError(
@@ -403,7 +406,7 @@ LAYOUTS = (
     ),
     Layout(
         "state-dict",
-        "names and tensors and nothing else",
+        "a plain dict of names and tensors",
         are_tensors,
         lambda state, module: Loaded(named(state), "state-dict"),
         lambda average, module: _state_of(average, module),

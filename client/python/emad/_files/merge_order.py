@@ -91,6 +91,6 @@ def repeat_warnings(positions: dict[Checkpoint, Position], names: Sequence[str])
         first = seen.setdefault((position, checksum), checkpoint)
         if first.path != checkpoint.path:
             yield (
-                f"'{first.path}' and '{checkpoint.path}' seem to be of the same step, so that step counts several "
+                f"'{first.path}' and '{checkpoint.path}' seem to come from the same step, so that step counts several "
                 "times. To count it once, pass only one of them"
             )

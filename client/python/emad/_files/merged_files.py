@@ -120,7 +120,8 @@ class Merge:
     def _check_output(self, output: Path) -> None:
         if self._is_copy and self._dtype:
             raise ArgumentError(
-                f"a copy of the newest file keeps its dtypes: omit the dtype, or write {output.stem}.safetensors"
+                "this output format keeps the dtypes of the newest checkpoint: omit the dtype, or write "
+                f"{output.stem}.safetensors"
             )
         has_known_format = self._is_copy or output.suffix == ".safetensors" or is_torch_name(output)
         if not has_known_format:
@@ -159,7 +160,7 @@ class Merge:
                 other.select("")
                 raise ManifestError(
                     f"'{other.path}' has no tensor '{name}': {advice}. It has {other.parts_text()}, and "
-                    f"'{newest.path}' has {newest.parts_text()}; key= (--key) takes one part"
+                    f"'{newest.path}' has {newest.parts_text()}; to merge only one entry, pass key= (--key)"
                 )
             are_real = found.dtype.is_real and tensor.dtype.is_real
             dtypes_fit = are_real or found.dtype == tensor.dtype
@@ -171,7 +172,7 @@ class Merge:
         for key in self.selection.counts:
             more = [name for name in other.names_in(key) if name not in newest.tensors]
             if more:
-                raise ManifestError(f"'{other.path}' has a tensor '{more[0]}', and '{newest.path}' has none: {advice}")
+                raise ManifestError(f"'{other.path}' has a tensor '{more[0]}', which '{newest.path}' lacks: {advice}")
 
     def _advance(self, count: int) -> None:
         self._done += count
@@ -218,8 +219,8 @@ class Merge:
         """Returns warnings if the merged copy has conflicting tied weights, or stale metadata or master weights."""
         ties = ((names[0], other) for names in self._names_by_place().values() for other in names[1:])
         warnings = [
-            f"'{first}' and '{other}' share their memory in the newest file but not in all, so both get the mean of "
-            "the first. To choose which part is averaged, pass key= (--key)"
+            f"'{first}' and '{other}' share their memory in the newest file but not in all files, so both get the "
+            f"mean of '{first}'. To choose which part is averaged, pass key= (--key)"
             for first, other in ties
             if any(one.tensors[first].blocks() != one.tensors[other].blocks() for one in self._checkpoints)
         ][:1]

@@ -194,7 +194,7 @@ def _read(path: Path, **options: Any) -> Any:
         if not zipfile.is_zipfile(path):
             raise
         raise _needs_trust(
-            path, f"more than tensors, which PyTorch {torch.__version__} cannot read without running it"
+            path, f"more than tensors, namely Python objects that PyTorch {torch.__version__} cannot load safely"
         ) from error
 
 

@@ -54,8 +54,8 @@ def convert(path: Path, model: torch.nn.Module, checkpoint: Path | None = None) 
     if None in recipes.values():
         text = "For an inference engine, load the directory with from_pretrained(), and call save_pretrained()"
         warn(
-            f"{path} has the tensors as {type(model).__name__} has them in memory, because their published form "
-            f"is computed. {text}",
+            f"{path} uses the in-memory tensor layout of {type(model).__name__}, because emad cannot reproduce the "
+            f"conversion that save_pretrained() applies. {text}",
             ModelWarning,
         )
         return
@@ -97,7 +97,7 @@ def layout_difference(ema: Path, checkpoint: Path, averaged: Collection[str]) ->
     file in `checkpoint` only if that file holds one of these tensors.
     """
     if (checkpoint / "config.json").exists() and not (ema / "config.json").exists():
-        return "it has no config.json"
+        return "that directory has no config.json"
     in_model = {name: shape for file in ema.glob(_MODEL_FILES) for name, shape in _shapes_in(file).items()}
     for file in sorted(checkpoint.glob("*.safetensors")):
         wanted, own = _shapes_in(file), ema / file.name

@@ -90,7 +90,9 @@ class InputFile:
                 os.posix_fadvise(file.fileno(), offsets[0], end - offsets[0], os.POSIX_FADV_WILLNEED)
             data = b"".join([os.pread(file.fileno(), count, offset) for offset in offsets])
             if self._identity_of(os.fstat(file.fileno())) != self._identity or len(data) < count * len(offsets):
-                raise CorruptError(f"'{self.path}' has changed while it was read: wait until it is saved")
+                raise CorruptError(
+                    f"'{self.path}' has changed while it was read: try again when it is completely saved"
+                )
             # Closing the file after each read defeats the kernel's readahead, so request readahead every 8 MiB.
             if offsets[0] // _PREFETCH_BYTES != end // _PREFETCH_BYTES:
                 os.posix_fadvise(file.fileno(), end, 2 * _PREFETCH_BYTES, os.POSIX_FADV_WILLNEED)
@@ -292,11 +294,11 @@ def _read_chunks(dtype: Dtype, shape: tuple[int, ...], chunks: list[tuple[InputF
             chunk = _read_archive(file, place.offset, place.length)
             block = chunk.blocks()[0]._replace(origin=tuple(index.offset))
             if chunk.dtype != dtype or {len(block.origin), len(block.shape)} != {len(shape)}:
-                raise ValueError(f"a chunk of '{index.fqn}' is not as .metadata says")
+                raise ValueError(f"a chunk of tensor '{index.fqn}' does not match the checkpoint's .metadata file")
             blocks.append(block)
     if sum(math.prod(block.shape) for block in blocks) != math.prod(shape):
         file, index, _ = chunks[0]
-        raise CorruptError(f"'{file.path.parent}' has only a part of '{index.fqn}'")
+        raise CorruptError(f"'{file.path.parent}' has only a part of '{index.fqn}': the checkpoint is incomplete")
     return blocks
 
 

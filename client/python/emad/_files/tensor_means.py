@@ -198,7 +198,7 @@ def _mean(name: str, terms: Sequence[Term], box: Box, dtype: Dtype) -> Array:
         if any(term.dtype != dtype for term in terms):
             is_infinite = bits & 0x7FFF == 0x7F80 if dtype == _BFLOAT16 else numpy.isinf(bits)
             if numpy.isfinite(total[is_infinite]).any():
-                raise LimitError(f"a mean in '{name}' is too large for {dtype.name}: choose a wider dtype")
+                raise LimitError(f"an averaged value of '{name}' is too large for {dtype.name}: choose a wider dtype")
     return bits.reshape(box.shape)
 
 

@@ -59,7 +59,7 @@ def written_as_called(path: str | bytes | os.PathLike[str]) -> Iterator[str]:
         importlib.import_module("torch")
     except ImportError:
         raise ArgumentError(
-            f"'{target}' is a name for files of torch.save, for which PyTorch is needed: call it {target.stem}.safetensors"
+            f"PyTorch is needed to write '{target}': install it, or name the output {target.stem}.safetensors"
         ) from None
     written = target.with_name(f"{target.name}.{os.getpid()}.safetensors")
     try:
@@ -99,7 +99,9 @@ def map_safetensors(path: Path) -> tuple[OrderedDict[str, Any], dict[str, str]]:
     for name, fields in header.items():
         dtype, count = torch_dtype(fields["dtype"]), math.prod(fields["shape"])
         if dtype is None:
-            raise ArgumentError(f"tensor '{name}' is {fields['dtype']}, which torch {torch.__version__} does not have")
+            raise ArgumentError(
+                f"tensor '{name}' is {fields['dtype']}, which torch {torch.__version__} does not have: upgrade PyTorch"
+            )
         offset = begin + fields["data_offsets"][0]
         values = (
             torch.frombuffer(image, dtype=dtype, count=count, offset=offset) if count else torch.empty(0, dtype=dtype)

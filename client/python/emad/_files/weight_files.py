@@ -45,7 +45,7 @@ def whole(path: Path) -> list[Path]:
             weight_map = json.loads(path.read_text())["weight_map"]
             parts = weight_map.values()
         except (OSError, ValueError, LookupError, TypeError, AttributeError) as error:
-            raise ArgumentError(f"'{path}' is no index of a model's files: {error!r}") from error
+            raise ArgumentError(f"'{path}' is not a valid index of a sharded checkpoint: {error!r}") from error
         files = [path.parent / part for part in sorted(set(parts))]
     else:
         match = _PART.fullmatch(path.name)
@@ -56,7 +56,9 @@ def whole(path: Path) -> list[Path]:
         files = [path.parent / f"{begin}-{number:0{digits}}-of-{match[3]}{end}" for number in range(1, count + 1)]
     missing = [file.name for file in files if not file.exists()]
     if missing:
-        raise ArgumentError(f"'{path}' belongs to {len(files)} files, of which {', '.join(missing[:4])} are not there")
+        raise ArgumentError(
+            f"'{path}' is part of a checkpoint of {len(files)} files, but these are missing: {', '.join(missing[:4])}"
+        )
     if path.name.endswith(".json"):
         _check_index(path, weight_map, files)
     return files
@@ -69,8 +71,8 @@ def _check_index(path: Path, weight_map: Mapping[str, str], files: list[Path]) -
         absent = sorted(listed - _names_in(file)) if file.suffix == ".safetensors" else []
         if absent:
             raise ArgumentError(
-                f"'{path}' says that '{absent[0]}' is in {file.name}, which lacks {len(absent)} of {len(listed)} tensors: fetch both "
-                f"again, or name '{file}' to take what is there"
+                f"'{path}' says that '{absent[0]}' is in {file.name}, which lacks {len(absent)} of {len(listed)} "
+                f"tensors: download both files again, or pass '{file}' to load only its tensors"
             )
 
 
@@ -87,13 +89,13 @@ def weights_in(folder: Path) -> list[Path]:
     )
     # Variants of one EMA are allowed, such as "model.ema" and "model.ema.fp16", in either file format.
     if not all(f"{_stem(name)}.".startswith(f"{_stem(averages[0])}.") for name in averages):
-        raise ArgumentError(f"'{folder}' has several averages: name one of {', '.join(averages)}")
+        raise ArgumentError(f"'{folder}' has several EMAs: name one of {', '.join(averages)}")
     if averages:
         return whole(folder / averages[0])
     pickles = [name for name in sorted(_names(folder)) if _PICKLE.fullmatch(name) and is_called_average(name)]
     if pickles:
         raise ArgumentError(
-            f"'{folder}' has {', '.join(pickles)}, which may be the average: name one of {', '.join(pickles + models)}"
+            f"'{folder}' has {', '.join(pickles)}, which may be the EMA: name one of {', '.join(pickles + models)}"
         )
     if any(map(_FURTHER_MODEL.fullmatch, models)):
         raise ArgumentError(
@@ -112,8 +114,8 @@ def weights_in(folder: Path) -> list[Path]:
         raise ArgumentError(f"'{folder}' has several models: name one of {', '.join(models)}")
     if (folder / ".metadata").exists():
         raise ArgumentError(
-            f"'{folder}' is a checkpoint of torch.distributed: 'python3 -m torch.distributed.checkpoint.format_utils dcp_to_torch "
-            f"{folder} FILE' makes a file of it"
+            f"'{folder}' is a checkpoint of torch.distributed: first convert it to one file with 'python3 -m "
+            f"torch.distributed.checkpoint.format_utils dcp_to_torch {folder} FILE'"
         )
     raise ArgumentError(
         f"'{folder}' has neither {DIFFUSERS}.safetensors nor model.safetensors, nor .bin files of these names"
@@ -157,7 +159,7 @@ def _opened(path: Path) -> Iterator[Any]:
         from safetensors import SafetensorError, safe_open
     except ModuleNotFoundError as error:
         raise ModuleNotFoundError(
-            f"'{path}' is read with the library safetensors: run 'pip install safetensors'"
+            f"reading '{path}' needs the safetensors package: run 'pip install safetensors'"
         ) from error
 
     try:
@@ -203,7 +205,7 @@ def write_safetensors(file: BinaryIO, tensors: Mapping[str, torch.Tensor], metad
     unknown = without_name(tensors)
     if unknown:
         name, kind = next(iter(unknown.items()))
-        raise ArgumentError(f"tensor '{name}' is {kind}, which safetensors files do not have")
+        raise ArgumentError(f"tensor '{name}' is {kind}, which safetensors files cannot store")
     # Write the widest dtypes first, so that every tensor is aligned.
     ordered = sorted(tensors.items(), key=lambda row: -row[1].element_size())
     rows = (

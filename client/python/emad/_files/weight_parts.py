@@ -275,7 +275,8 @@ class Checkpoint:
             selection.warnings.append(text)
         if not selection.tensors:
             raise ManifestError(
-                f"no weights were found in '{self.path}': if it has any, name their part with key= (--key)"
+                f"no weights were found in '{self.path}': if it has any, pass the dict key that holds them as key= "
+                "(--key)"
             )
         selection.warnings += _spectral_norm_warnings(selection.tensors)
         return selection

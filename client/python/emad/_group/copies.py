@@ -170,7 +170,7 @@ def replicas_of(name: str | None, shapes: Mapping[str, Sequence[int]]) -> Any:
     # store.add(key, 0) reads a counter without blocking (PyTorch 1.13 has no Store.check()). It raises RuntimeError
     # once rank 0, which hosts the store, has exited.
     with (
-        warn_if_slow("the EMA", lambda: "rank 0, to see whether it makes the same one"),
+        warn_if_slow("the EMA", lambda: "rank 0, to see whether it creates the same EMA"),
         contextlib.suppress(RuntimeError),
     ):
         while not store.add(made, 0) and has_time_left():
@@ -433,7 +433,8 @@ def _await_note(
                 deadline = time.monotonic() + seconds
                 continue
             raise TimeoutError(
-                f"rank 0 has not created or loaded this EMA in {seconds:g} s; under DDP it must"
+                f"rank 0 has not created or loaded this EMA in {seconds:g} s; under DDP, create and load the EMA on "
+                "rank 0 too"
             ) from error
         note, writer = _note_at(store, key)
         is_checked = note.is_registered and not is_known(writer)
@@ -487,4 +488,7 @@ def await_step(
         if is_rolled_back():
             return
         if deadline.left() == 0:
-            raise TimeoutError(f"rank 0 has not sent step {step} of '{model}' in {deadline.seconds:g} s")
+            raise TimeoutError(
+                f"rank 0 has not sent step {step} of '{model}' in {deadline.seconds:g} s: check that rank 0 is "
+                "running and calls update()"
+            )

@@ -79,7 +79,7 @@ def save(plan: Plan, views: tuple[View, View] | None, path: str | os.PathLike[st
     first view is cast to the file's dtype, and is written. The second is not cast, and is used to count the values that
     overflowed in the cast.
     """
-    gathered = plan.all_gather("the tensors to save", views and _image_of(views[0]))
+    gathered = plan.all_gather("list the tensors to save", views and _image_of(views[0]))
     images: dict[int, _Image] = {rank: image for rank, image in enumerate(gathered) if image}
     first = images[0]
     tensors = _tensors_of(images)
@@ -141,7 +141,9 @@ def save_parts(
     kinds = {name: (box.shape, values.dtype) for name, ((box, values), *_) in parts.items()}
     if plan is not None:
         kinds = {
-            name: kind for of_rank in plan.all_gather("the tensors to save", kinds) for name, kind in of_rank.items()
+            name: kind
+            for of_rank in plan.all_gather("list the tensors to save", kinds)
+            for name, kind in of_rank.items()
         }
         metadata = _with_ties(metadata, plan.tied, kinds)
     dtypes = {name: dtype if dtype is not None and own.is_floating_point else own for name, (_, own) in kinds.items()}

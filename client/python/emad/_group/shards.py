@@ -230,8 +230,8 @@ class Plan:
         labels = [one[0] if isinstance(one, tuple) and len(one) == 2 else "something else" for one in every]
         for rank, other in ((rank, other) for rank, other in enumerate(labels) if other != label):
             raise Error(
-                f"rank {self.number} has come to the exchange '{label}', and rank {rank} to '{other}'. All ranks must "
-                "load, read and update a sharded EMA in the same order"
+                f"the ranks are in different collective calls: rank {self.number} in '{label}', and rank {rank} in "
+                f"'{other}'. All ranks must load, read and update a sharded EMA in the same order"
             )
         return [value for _, value in every]
 
@@ -373,7 +373,10 @@ class ShardPlaces:
         try:
             return [boxes[key] for key in self._plan.own.get(name, [])]
         except KeyError:
-            raise ManifestError(f"tensor '{name}' is sharded differently than when the EMA was created") from None
+            raise ManifestError(
+                f"tensor '{name}' is sharded differently than when the EMA was created: create the EMA after sharding "
+                "the model"
+            ) from None
 
     def seem_current(self) -> bool:
         return self._whole.seem_current()
@@ -436,7 +439,7 @@ class ShardPlaces:
                 # Skip constant tensors, such as zero-initialized ones, which are rightly the same on all ranks.
                 if given != own and len(set(given)) > 1:
                     mine[name] = [(part.key, part.box.offset) for part in held.placed], given
-        for other in self._plan.all_gather("samples of the shards", mine):
+        for other in self._plan.all_gather("collect sample values of the shards", mine):
             names = [name for name in mine if name in other and mine[name][0] != other[name][0]]
             if names and all(mine[name][1] == other[name][1] for name in names):
                 raise ManifestError(
@@ -551,7 +554,10 @@ def _check_split(every: list[_Told]) -> None:
             if name in info.tensors and any(
                 shards.setdefault((name, box), shard) != shard for box in info.tensors[name][3]
             ):
-                raise refusal(name, "the EMA's process group (group=, by default all ranks) has different shards of it")
+                raise refusal(
+                    name,
+                    "the EMA's process group (group=, by default all ranks) has different shards of that parameter",
+                )
 
 
 def _replicated(every: list[_Told], rank: int) -> dict[str, list[str]]:

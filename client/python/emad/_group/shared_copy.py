@@ -55,7 +55,7 @@ def create(values: Mapping[str, torch.Tensor], kind: str = "copy") -> tuple[Tens
 def attach(address: Sequence[str]) -> Tensors:
     """Maps another process's copy. Raises OSError if it is inaccessible, and LookupError if it has been freed."""
     if not address or address[0] != _scope():
-        raise OSError("the copy is on another host, or in another container")
+        raise OSError("the EMA state that another rank loaded is on another host, or in another container")
     _, path, label, end = address
     with contextlib.suppress(FileNotFoundError), contextlib.ExitStack() as opened:
         # `path` is /proc/PID/fd/N. If that process has freed its copy, N may now refer to an unrelated file, which must
@@ -65,7 +65,7 @@ def attach(address: Sequence[str]) -> Tensors:
         if label in os.readlink(own := f"/proc/self/fd/{descriptor}"):
             with open(own, "rb") as file:
                 return _tensors_in(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY), int(end))
-    raise LookupError("the copy has been freed")
+    raise LookupError("the EMA state that another rank loaded has been freed")
 
 
 def of_all(shards: Mapping[str, torch.Tensor], gather: Callable[[str, Any], list[Any]]) -> Tensors:
@@ -75,10 +75,12 @@ def of_all(shards: Mapping[str, torch.Tensor], gather: Callable[[str, Any], list
     """
     own, address = create(shards)
     others: Tensors = {}
-    for its_address in gather("the addresses of the copies", address):
+    for its_address in gather("share where each rank keeps its loaded state_dict", address):
         with contextlib.suppress(OSError, LookupError):
             others.update(attach(its_address))
-    gather("the copies are mapped", None)  # this barrier keeps each copy alive until all ranks have mapped it
+    gather(
+        "wait until all ranks have opened the loaded state_dicts", None
+    )  # this barrier keeps each copy alive until all ranks have mapped it
     return {**others, **own}
 
 

@@ -158,5 +158,5 @@ def claim(split: Split, name: str | None) -> Any:
         while store.add(call, 0) % torch.distributed.get_world_size() and time.monotonic() < deadline:
             time.sleep(_POLL_SECONDS)
     if store.add(f"{call}/refused", 0):
-        raise refusal(split.names[0], "ranks with different shards have given the same name")
+        raise refusal(split.names[0], "ranks with different shards have given the same name to their EMAs")
     return split.replicas if store.add(f"{key}/{split.shard}", 0) else None

@@ -80,7 +80,7 @@ def choose_step(plan: Plan, client: Client, model: str, profile: str, refusal: s
         except Exception as error:  # noqa: BLE001  # the other ranks are waiting, and must get the error too
             failure = error
     text = "" if failure is None else str(failure) or type(failure).__name__
-    every: list[tuple[Standing, str]] = plan.all_gather("the steps of the nodes", (mine, text))
+    every: list[tuple[Standing, str]] = plan.all_gather("compare the latest EMA step of each node", (mine, text))
     if failure is not None:
         raise failure
     for part, text in every:

@@ -101,10 +101,12 @@ class Modes:
     def _enter(self) -> None:
         for path in [path for path, layer, mode in self._skipped if layer.training != mode][:1]:
             text = (
-                "may change its weights in train() or eval(), and emad cannot call its train(), which takes other "
-                "arguments than `mode`"
+                "may change its weights in train() or eval(), but emad cannot switch its mode, because its train() "
+                "does not have the usual signature train(mode)"
             )
-            warn(f"'{path or 'the model'}' {text}: use the EMA while it is in training mode", ModelWarning)
+            warn(
+                f"'{path or 'the model'}' {text}: put that module in training mode before you use the EMA", ModelWarning
+            )
         switched = [layer for _, layer, mode in self._layers if layer.training != mode]
         if switched:
             fence_all()

@@ -58,8 +58,8 @@ def warn_if_kept(name: str, specifications: Iterable[str], updates: int) -> None
     """
     if any(_share_of_start(one.partition(";")[0], updates) > _LONG_SHARE for one in specifications):
         text = (
-            "Most weights were replaced after the EMA was created. It starts from the old ones, and will take many "
-            "updates to forget them"
+            "Most weights were replaced after the EMA was created. The EMA starts from the old weights, and will "
+            "take many updates to forget them"
         )
         warn(f"'{name}': {text}. Create the EMA after loading or initializing the weights", UsageWarning)
 

@@ -96,9 +96,12 @@ class Every:
             self.chosen = 1
             _log.warning("'%s': using every=1, because the ranks could not agree on a value: %s", name, error)
         if self.chosen > 1:
-            why = "pushes do not keep up on another rank" if found is None else _measured(found)
+            why = "copying the weights at every update slows another rank down" if found is None else _measured(found)
             _log.warning(
-                "'%s': using every=%d from now on: %s. Pass every=1 to push at each update.", name, self.chosen, why
+                "'%s': using every=%d from now on: %s. Pass every=1 to average the weights at each update.",
+                name,
+                self.chosen,
+                why,
             )
 
     def watch(self, name: str, cost: Cost, is_snapshot: bool) -> None:
@@ -163,4 +166,7 @@ def _measured(found: Slowness) -> str:
         (found.cost.work, "in update()"),
     )
     listed = ", ".join(f"{seconds * 1e3:.1f} ms {what}" for seconds, what in parts if seconds >= 5e-5)
-    return f"a step takes {found.step_seconds * 1e3:.1f} ms, and a push adds {listed} ({found.share:.0%} of the time)"
+    return (
+        f"a step takes {found.step_seconds * 1000.0:.1f} ms, and sending the weights to the daemon adds {listed} "
+        f"({found.share:.0%} of the time)"
+    )

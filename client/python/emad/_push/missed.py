@@ -65,7 +65,7 @@ class Missed:
         is_news = self._quiet >= _QUIET_UPDATES
         self.mark_reported(refused)
         if is_news:
-            text = cause() or "an update was refused"
+            text = cause() or "an update was refused by the daemon"
             warn(
                 f"'{self.name}': {text}; training continues, and the number of skipped updates is logged at the end",
                 DaemonWarning,

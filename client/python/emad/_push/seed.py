@@ -64,8 +64,8 @@ class Seed:
         )
         if code == _abi.EMAD_EVERSION and result.version:
             warn(
-                "this daemon is too old to load an EMA in its own precision, so it is rounded to the model's "
-                "dtype: upgrade it",
+                "this daemon is too old to load an EMA in its own precision, so the EMA is rounded to the model's "
+                "dtype: upgrade the daemon",
                 ResumeWarning,
             )
         else:

@@ -82,7 +82,7 @@ def boxes_of(tensor: Any) -> list[Box]:
     for mesh_dimension in _shard_order(tensor):
         placement = tensor.placements[mesh_dimension]
         if placement.is_partial():
-            raise TypeError("a partial tensor has no values before it is reduced")
+            raise TypeError("a partial DTensor cannot be averaged: reduce it first with redistribute()")
         if placement.is_replicate():
             continue
         groups = getattr(placement, "split_factor", 1)
@@ -91,7 +91,9 @@ def boxes_of(tensor: Any) -> list[Box]:
     held = tuple(sum(count for _, count in along) for along in runs)
     found = tuple(local_of(tensor).shape)
     if held != found:
-        raise TypeError(f"{tensor.placements} holds {list(found)}, but should hold {list(held)}")
+        raise TypeError(
+            f"a DTensor with placements {tensor.placements} has the local shape {list(found)}; expected {list(held)}"
+        )
     return [
         Box(tuple(first for first, _, _ in box), tuple(count for _, count, _ in box), tuple(at for _, _, at in box))
         for box in itertools.product(*map(_placed, runs))

@@ -47,7 +47,7 @@ def _warn_waiting(who: str, whom: Callable[[], str]) -> None:
 
 def _named(whom: Callable[[], str]) -> str:
     """Calls `whom()` to name the missing ranks. Returns a generic text if the store does not answer in time."""
-    found = ["other ranks: nothing comes over the network"]
+    found = ["other ranks: nothing comes over the network to tell which ranks are missing"]
 
     def ask() -> None:
         with contextlib.suppress(Exception):  # The process that hosts the store may have exited.
@@ -100,9 +100,10 @@ class Meeting:
                 yield
         except RuntimeError as error:
             raise RuntimeError(
-                f"the EMA needs all ranks, and PyTorch has given up waiting for {_named(lambda: self._missing_at(call))}. Start the "
-                "training again when the hosts reach each other, or on others: the EMA is resumed. torchrun does it by itself with "
-                f"--max-restarts. How long PyTorch waits is the timeout of init_process_group. It says: {error}"
+                "the EMA needs all ranks, and PyTorch has given up waiting for "
+                f"{_named(lambda: self._missing_at(call))}. Restart the training on hosts that can reach each other "
+                "(torchrun does so with --max-restarts), and the EMA will resume. To wait longer, raise the timeout "
+                f"of init_process_group. PyTorch's error: {error}"
             ) from error
 
     def await_all(self, what: str, step: int, seconds: float, is_renewed: bool = True) -> None:
@@ -148,7 +149,7 @@ class Meeting:
             if answer == b"late":
                 trouble = f"{_named(lambda: self._missing_at(call))} did not call it within {seconds:g} s"
         raise TimeoutError(
-            f"{what} needs all {len(self._names)} ranks where several nodes average a model together, and {trouble}. "
+            f"{what} needs all {len(self._names)} ranks when several nodes average a model together, and {trouble}. "
             "If a host is lost, start the training again without it: torchrun does so with --max-restarts"
         )
 

@@ -35,7 +35,7 @@ def contradiction(record: str, placement: Placement) -> str:
         held = {_position(box) for boxes in others.values() for box in boxes}
         for box in (box for name, boxes in own.items() if name not in others for box in boxes):
             if shapes.get(box.tensor) == box.shape and _position(box) not in held:
-                return f"{lacking} has other parts of '{box.tensor}', but not {box.name}"
+                return f"{lacking} has other shards of tensor '{box.tensor}', but not {box.name}"
     return ""
 
 

@@ -87,11 +87,14 @@ def load(
         first = held.get(absent[0]) or held[by_key(held)[absent[0]][0][0]]
         more = f", nor are {len(absent) - 1} others" if absent[1:] else ""
         text = f"tensor '{absent[0]}' is in the module, but not in the view{more}"
-        why = _why_dropped(absent[0], first, metadata) or lacks.get("why", "the EMA was made without them")
+        why = _why_dropped(absent[0], first, metadata) or lacks.get("why", "the EMA was made without these tensors")
         raise ManifestError(f"{text}: {why}. With strict=False the module keeps its own values for them")
     if strict and lacks:
         text = f"the EMA lacks {lacks['count']} entries of the model's state_dict, such as '{lacks['first']}'"
-        warn(f"{text}, so the module keeps its own: {lacks.get('why', 'they are not averaged')}", ModelWarning)
+        warn(
+            f"{text}, so the module keeps its own values for them: {lacks.get('why', 'they are not averaged')}",
+            ModelWarning,
+        )
     with Modes(module).training():
         _fill(held, {name: parts_in(names[name]) for name in keys if name in names})
 
@@ -125,7 +128,10 @@ def _pairs(held: Held, name: str, own: Any, parts: Mapping[str, Parts]) -> Itera
         key, shape, box = part
         if shape != (given := parts[key][0][0].shape):
             if not isinstance(part, Padded) or len(shape) != len(given):
-                raise ManifestError(f"tensor '{held.name}' has shape {list(shape)}, but its EMA {list(given)}")
+                raise ManifestError(
+                    f"tensor '{held.name}' has shape {list(shape)} in the model, but shape {list(given)} in the EMA: "
+                    "use a model with the architecture that the EMA was created from"
+                )
             # Zero any padding beyond the EMA's shape, as Megatron does.
             for axis, (begin, end) in enumerate(zip(box.offset, given)):
                 beyond = box.in_own(own).movedim(axis, 0)[max(0, end - begin) :]
@@ -208,8 +214,9 @@ def whole_of(tensor: Any) -> torch.Tensor:
             parts = transfer.share(parts, tensor.device_mesh.get_group(dimension), lambda _: True)
     if sum(math.prod(extent) for _, extent in {(box.offset, box.extent) for box, _ in parts}) < math.prod(shape):
         raise ManifestError(
-            f"the ranks together have only a part of a tensor of shape {list(shape)}, as when all load what one "
-            "rank has saved. Save the state with torch.distributed.checkpoint, or in a file for each rank"
+            f"the ranks together have only a part of a tensor of shape {list(shape)}, perhaps because every rank "
+            "loaded the same rank's file. Save the state with torch.distributed.checkpoint, or in a file for each "
+            "rank"
         )
     whole = torch.empty(shape, dtype=own.dtype, device="cpu")
     put_together(whole, [(box, to_cpu(values)) for box, values in parts])

@@ -84,7 +84,7 @@ class Actions:
         session, run = self._session, self._session.registered().run
         session.join("auto", 0)
         is_same = session.record.mismatch == "none" and session.registered().run == run
-        is_same = all(session.topology.gather("whether the run is the same", is_same))
+        is_same = all(session.topology.gather("check that the stored run is unchanged", is_same))
         self.is_created &= is_same
         return is_same
 
@@ -192,7 +192,9 @@ class Actions:
         is_unregistered = session.record.mismatch in ("layout", "tensors")
         if plan is None and is_unregistered and is_shard(session.show() or {}):
             session.commit(mismatch="layout")
-            found = StoredShards({}, {}, loss="it is sharded over several nodes, and this daemon has only one shard")
+            found = StoredShards(
+                {}, {}, loss="the EMA is sharded over several nodes, and this daemon has only one shard"
+            )
         self.shards = found if found and (found.ahead or is_unregistered) else None
 
     def _reshard(self) -> None:
@@ -358,7 +360,10 @@ class Actions:
     def _take_schedules(self, is_new: bool) -> None:
         self._session.adapt()
         if not is_new:
-            text = "'%s': the run had other schedules, and continues with those of the script"
+            text = (
+                "'%s': the stored run had other schedules; from now on the EMA uses the schedules that this script "
+                "passes"
+            )
             _log.warning(text, self._session.name)
 
     def _align(self) -> None:
@@ -379,7 +384,7 @@ class Actions:
                 session.bring_back(run)
             except Error as error:
                 advice = f"{rollback_command(session.name, run)} restores it later"
-                text = f"this checkpoint is of an archived run, which cannot be restored now: {error}. {advice}"
+                text = f"this checkpoint belongs to an archived run, which cannot be restored now: {error}. {advice}"
                 warn(f"'{session.name}': {text}", ResumeWarning)
                 return False
             finally:
@@ -391,7 +396,7 @@ class Actions:
         self._join("auto", 0)
         trainer, is_fresh = session.trainer, session.record.phase is Phase.FRESH
         is_blank = trainer is not None and trainer.last_step <= session.options.updates
-        if not all(session.topology.gather("whether the run is blank", is_fresh and is_blank)):
+        if not all(session.topology.gather("check whether the run has any updates", is_fresh and is_blank)):
             self.is_created = False
             if is_fresh:
                 session.commit(phase=Phase.PENDING)

@@ -98,7 +98,7 @@ class Held(NamedTuple):
         wanted = [name for name in session.profiles(rules=()) if state.header is None or name not in state.profiles]
         found = {name: seed.values for name, seed in runs.version_of(session, run, self.step, wanted).items()}
         is_same = main in found and runs.likeness_of(session, found[main], state.profiles[main]) == "same"
-        if not all(session.topology.gather("whether the daemon has the state", is_same)):
+        if not all(session.topology.gather("compare the loaded state_dict with the daemon's EMA", is_same)):
             found = {name: values for name, values in found.items() if name not in state.profiles}
         return of_state(session, replace(state, profiles={**state.profiles, **found}), self.step) if found else self
 
@@ -112,7 +112,7 @@ class Held(NamedTuple):
         if plan is None:
             return is_loaded or not (session.client.is_remote and session.topology.has_other_hosts)
         is_whole = all(has_node(session, view) for view in self.views.values())
-        return all(session.topology.gather("who has all shards of its node", is_whole))
+        return all(session.topology.gather("check that each rank can read its node's shards", is_whole))
 
     def address(self) -> dict[str, Any]:
         """Returns the JSON values that another process passes to attach() to map this copy."""

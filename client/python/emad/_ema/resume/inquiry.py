@@ -67,7 +67,9 @@ class Inquiry:
         is_trained = any(one.requires_grad for one in session.source.parameters())
         sees_loads = is_trained and (bool(session.optimizers) or not session.source.is_flat)
         mine = is_created, may_restore and bool(session.history().get("archived")), sees_loads
-        are_created, have_archives, see_loads = zip(*topology.gather("how the registration went", mine))
+        are_created, have_archives, see_loads = zip(
+            *topology.gather("share the result of registering with the daemon", mine)
+        )
         self._actions.is_created, self._all_see_loads = all(are_created), all(see_loads)
         facts = self._facts("construction", script, exchange(session, Observation(*script.optimizer())))
         step = None if trainer is None or all(are_created) else trainer.last_step
@@ -85,7 +87,7 @@ class Inquiry:
     def decide(self, facts: Facts) -> Decision:
         """Returns the decision for these facts, and logs both at DEBUG level. This is not a collective."""
         decision = decide(facts)
-        text = "'%s': action %s, reason %s, at %d updates; from %s"
+        text = "'%s': resume decision: action %s, reason %s, at %d updates; based on %s"
         _log.debug(text, self._session.name, decision.action.name, decision.reason.name, decision.updates, facts)
         return decision
 
@@ -232,5 +234,5 @@ class Inquiry:
             is_narrow=is_narrow,
             has_other_name=header is not None and name_of_run(header.name) not in ("", name_of_run(session.name)),
             is_resumed=has_name and session.topology.is_first and not session.is_unnamed,
-            is_partial=any(session.topology.gather("whether the state is partial", is_partial)),
+            is_partial=any(session.topology.gather("check whether the loaded state_dict is incomplete", is_partial)),
         )

@@ -48,7 +48,9 @@ class Keeper:
         )
         may_import = is_first and session.has_name and header is not None and header.name not in ("", session.name)
         is_final = not self._opener.has_run()
-        if not is_final and all(session.topology.gather("whose state it is", may_import)):
+        if not is_final and all(
+            session.topology.gather("check whether the loaded state_dict comes from another EMA", may_import)
+        ):
             facts = self._inquiry.facts(
                 "use", self._pending.script, self._inquiry.observe_job(self._pending.script), state
             )[0]
@@ -112,7 +114,9 @@ class Keeper:
             script, count = Script(session), Count(state.updates) if state.header is None else state.header.count
             script.watch(copies=False)
         mine = not session.profiles(rules=()).keys() <= state.profiles.keys(), self._inquiry.is_narrow(state)
-        is_lacking, is_narrow = map(any, zip(*session.topology.gather("what the state lacks", mine)))
+        is_lacking, is_narrow = map(
+            any, zip(*session.topology.gather("check what is missing from the loaded state_dict", mine))
+        )
         step = self._pusher.step_of(count.updates) if state.header is None else state.header.step
         copy = held.of_state(session, state, step)._replace(is_complete=not is_narrow)
         script.state, script.earlier, script.start, script.start_view = copy.state, earlier, None, None

@@ -25,7 +25,7 @@ _WITHOUT_FILES = (
     "If the parallelism has changed, pass resume='adapt' and do not load the ranks' files: the daemon has the EMA of "
     "the whole model"
 )
-_SAME_PARALLELISM = "Unless all ranks give the EMA one name, it can only be resumed with the same parallelism"
+_SAME_PARALLELISM = "Unless all ranks give the EMA the same name=, it can be resumed only with the same parallelism"
 
 
 def incoming_of(session: Session, state: State, is_loaded: bool, is_callback: bool) -> Incoming:
@@ -35,7 +35,9 @@ def incoming_of(session: Session, state: State, is_loaded: bool, is_callback: bo
     loaded into a copy of the model, and holds that copy's tensors under the model's own names.
     """
     main, source = session.options.profile, session.source
-    per_rank = session.topology.gather("what the state has", (state.header is not None, state.updates is not None))
+    per_rank = session.topology.gather(
+        "check the metadata of the loaded state_dict", (state.header is not None, state.updates is not None)
+    )
     if state.header is not None and not all(has_header for has_header, _ in per_rank):
         # A state loses its header (emad's metadata) if the script edits its tensors. If any rank's state has no header,
         # drop the header on every rank. Otherwise the ranks would go on to call different collectives.
@@ -53,7 +55,9 @@ def incoming_of(session: Session, state: State, is_loaded: bool, is_callback: bo
     header = state.header
     if header is not None and main not in given:
         header = dataclasses.replace(header, counters={**header.counters, main: header.counters[header.profile]})
-    for text in filter(None, session.topology.gather("the tensors of the state", _flaw_in(session, profiles))):
+    for text in filter(
+        None, session.topology.gather("list the tensors of the loaded state_dict", _flaw_in(session, profiles))
+    ):
         raise (RefusedError if text.endswith(_NOT_FINITE) else StateError)(text)
     # With `is_loaded` the tensors belong to the EMA's copy of the model. Clone them, because a refresh of that copy
     # could overwrite them before they are sent to the daemon.
@@ -67,7 +71,9 @@ def is_refused(session: Session, problems: Sequence[str]) -> bool:
 
     This is a collective: all ranks must call it.
     """
-    for rank, theirs in enumerate(session.topology.gather("what is wrong with the state", list(problems[:1]))):
+    for rank, theirs in enumerate(
+        session.topology.gather("share errors found in the loaded state_dict", list(problems[:1]))
+    ):
         if theirs and not problems:
             raise StateError(f"rank {rank} cannot load its shard of the state: {theirs[0]}")
     return bool(problems)
@@ -88,7 +94,10 @@ def _flaw_in(session: Session, profiles: Mapping[str, Tensors]) -> str:
             is_kept = dtypes.get(tensor_of(session, name)) is not None and modules.canonical_name(name) not in infinite
             for box, weight in zip(boxes_in({name: value}), boxes_in({name: weights[name]})):
                 if box.shape != weight.shape:
-                    return f"{text} has the shape {list(box.shape)}, and the model's {list(weight.shape)}"
+                    return (
+                        f"{text} has the shape {list(box.shape)}, but the model's tensor has the shape "
+                        f"{list(weight.shape)}"
+                    )
                 is_placeholder = box.numel() != 1 and not any(box.stride())
                 must_be_finite = is_guarded and is_kept and not is_placeholder
                 if must_be_finite and not modules.is_finite(box):
@@ -119,7 +128,10 @@ def _seed_of(session: Session, state: State, profile: str, values: Tensors, is_c
             modules.check_overlap(tensors_in(values), found.keys() | needed)
         is_unplaced = source.placement and not state.placement
         if lacking and is_unplaced:
-            raise StateError(f"the state has no values for '{lacking[0]}', and does not say which layers it is of")
+            raise StateError(
+                f"the state has no values for '{lacking[0]}', and does not record which of the model's layers it "
+                "covers: load it with the parallelism that saved it"
+            )
         requires_all = state.is_strict and session.options.resume != "adapt"
         if lacking and requires_all:
             _warn_lacking(session.name, lacking, is_callback)
@@ -131,7 +143,7 @@ def _seed_of(session: Session, state: State, profile: str, values: Tensors, is_c
 
 def _check_placement(session: Session, state: State) -> None:
     if state.placement and (text := contradiction(state.placement, session.source.placement)):
-        raise StateError(f"the state is of another rank, or of another parallelism: {text}")
+        raise StateError(f"the state was saved by another rank, or with another parallelism: {text}")
 
 
 def _together(session: Session, work: Callable[[], T]) -> T:

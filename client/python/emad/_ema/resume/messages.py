@@ -14,31 +14,37 @@ _log = logging.getLogger("emad")
 EXACT = "For an exact resume, save ema.state_dict() in your checkpoint and restore it with ema.load_state_dict()"
 _LATE = "To start an EMA late, create it with the model, with begin= in its schedule, as in 'yolo:begin=1000'"
 _WAYS_OUT = "Pass resume='must' to continue the stored run, or resume='never' to start a new one"
-READ = f"Before its first update the EMA had the values and the count of a stored run, which may not be this job's. {_WAYS_OUT}"
-RAW = (
-    "Before its first update the EMA had the model's raw weights, and not the values of the stored run, although the "
-    f"weights may be of that run. {_WAYS_OUT}"
+READ = (
+    "This EMA was read before its first update, and returned the values and update count of a stored run that may "
+    f"belong to another job. {_WAYS_OUT}"
 )
-NOT_COMPARED = "Another job has the name by now, so the weights that were loaded cannot be compared with its runs"
+RAW = (
+    "This EMA was read before its first update, and returned the model's raw weights instead of the stored EMA, "
+    f"although this job may be resuming the stored run. {_WAYS_OUT}"
+)
+NOT_COMPARED = (
+    "Another job is now training under this EMA's name, so emad cannot check whether the loaded weights belong to a "
+    "stored run"
+)
 FLUSHED_ALONE = "Other processes do not see the loaded state yet. After a load, call flush() on all ranks"
 OUT_OF_REACH = (
-    "Rank 0 has loaded a state, and shares no memory with this process. Load the state on all ranks, or call flush() "
-    "on rank 0"
+    "Rank 0 has loaded a state_dict that this rank cannot read, because they share no memory. Load the state on all "
+    "ranks, or call flush() on rank 0"
 )
 OTHER_TENSORS = (
-    "the model has other tensors than the stored run. Pass resume='adapt' to resume those that both have, or "
-    "resume='never' to start a new run"
+    "the model has other tensors than the stored run. Pass resume='adapt' to keep the EMA of the tensors that match, "
+    "or resume='never' to start a new run"
 )
 _RERUN = (
-    "This process has trained an EMA under this name before, and the new one continues it from step {}, while the "
-    "original class would start anew. Pass resume='never' to start anew, or resume='must' to continue"
+    "This process has trained an EMA with the same name= before. The new EMA continues it from step {}, whereas "
+    "the class that emad replaces would start anew. Pass resume='never' to start anew, or resume='must' to continue"
 )
 
 _NEW_RUN = {
-    Reason.MISMATCH: "the model has other tensors than the existing run; resume='adapt' keeps those that both have",
-    Reason.INITIAL_WEIGHTS: "the weights are those with which the existing run started",
+    Reason.MISMATCH: "the model has other tensors than the existing run; resume='adapt' keeps the matching ones",
+    Reason.INITIAL_WEIGHTS: "the model has the initial weights of the existing run",
     Reason.OTHER_WEIGHTS: "the weights do not match the existing run",
-    Reason.SIMILAR_WEIGHTS: "the weights only resemble the existing run",
+    Reason.SIMILAR_WEIGHTS: "the weights only resemble the existing run, and match none of its steps exactly",
     Reason.FRESH_OPTIMIZER: "the weights are from the middle of a stored run, but no optimizer state was loaded",
     Reason.UNKNOWN_WEIGHTS: "the weights only resemble the existing run, which has no version up to this step",
     Reason.UNTRACKED: "the weights do not resemble the existing run, which was imported or has no checksums",
@@ -53,14 +59,14 @@ def of_read(facts: Facts, decision: Decision) -> str:
 def of_lacking(facts: Facts, decision: Decision, profiles: list[str]) -> str:
     is_kept = decision.action is not Action.START_NEW and not facts.replaces
     stored = "keep the daemon's latest values, or else " if is_kept else ""
-    return f"the loaded state lacks the profiles {profiles}, which {stored}start from the main one's values. {EXACT}"
+    return f"the loaded state lacks the profiles {profiles}, which {stored}start from the main EMA's values. {EXACT}"
 
 
 def of_loss(name: str, loss: str) -> str:
     """Returns the error for resume="must" if the nodes have no complete EMA."""
     return (
-        f"the EMA '{name}' cannot be resumed: {loss}. Name the daemons that had it in former_urls, or leave out "
-        "resume='must' and load a saved state on all ranks with ema.load_state_dict(state)"
+        f"the EMA '{name}' cannot be resumed: {loss}. Pass the URLs of the daemons that held it as former_urls=, or "
+        "leave out resume='must' and load a saved state on all ranks with ema.load_state_dict(state)"
     )
 
 
@@ -114,10 +120,12 @@ def report(name: str, facts: Facts, decision: Decision, cause: str, archived_run
     elif reason is Reason.NO_EMA_OF_STEPS:
         steps = "steps" if facts.optimizer_steps is None else f"{facts.optimizer_steps} steps"
         is_exact = False
-        text = f"The optimizer has made {steps}, but the daemon has no EMA of them, so a new one starts. {EXACT}"
+        text = (
+            f"The optimizer has made {steps}, but the daemon has no EMA for that training, so a new one starts. {EXACT}"
+        )
         text += f". {_LATE}"
     elif reason is Reason.UNKNOWN_WEIGHTS:
-        text = "The weights match no step of this run, but training seems to resume it"
+        text = "Training seems to resume the stored run, but the model's weights match no step of that run"
         text += f". {_position(facts, decision)}. {previous()}. {EXACT}"
     elif reason is Reason.EARLIER_WEIGHTS:
         text = (
@@ -134,14 +142,20 @@ def report(name: str, facts: Facts, decision: Decision, cause: str, archived_run
     elif reason is Reason.NEWEST_WEIGHTS:
         text = f"Resuming the EMA at step {updates}"
     elif reason is Reason.FRESH_OPTIMIZER:
-        text = f"Resuming the EMA at step {updates}, because the weights are the run's latest, although the optimizer is fresh"
+        text = (
+            f"Resuming the EMA at step {updates}, because the model's weights match the run's latest step, although "
+            "the optimizer is fresh"
+        )
     elif reason is Reason.UNTRACKED:
-        text = f"Resuming the EMA at step {updates}, because the weights resemble the run, which was imported or has no checksums"
+        text = (
+            f"Resuming the EMA at step {updates}, because the weights resemble the run (an exact comparison is "
+            "impossible: the run was imported or has no checksums)"
+        )
     elif reason is Reason.ASKED and is_auto_resume:
         text = f"Resuming the EMA at step {updates}; resume='never' starts a new one"
     elif reason is Reason.ARCHIVED_RUN:
         text = "Restored the archived run that this checkpoint belongs to" + (
-            f". The run of step {before} is archived instead" if before else ""
+            f". The run that was current, at step {before}, is archived instead" if before else ""
         )
     elif reason in (Reason.OWN_STATE, Reason.PROBABLY_OWN_STATE):
         text = f"Resuming the EMA at step {updates} from the loaded state"
@@ -152,9 +166,12 @@ def report(name: str, facts: Facts, decision: Decision, cause: str, archived_run
         elif goes_back:
             text += f". {previous()}"
         if reason is Reason.PROBABLY_OWN_STATE:
-            text += ". The state does not say which run it is of, so emad assumes this one, and keeps its scores up to that step"
+            text += (
+                ". The loaded state does not record its run, so emad assumes the current run, and keeps the scores "
+                "up to that step"
+            )
     elif reason is Reason.OTHER_STATE:
-        text = f"The loaded EMA (step {updates}) is of another run. {previous()}, with its scores"
+        text = f"The loaded EMA (step {updates}) comes from another run. {previous()}, with its scores"
     is_narrow = facts.loaded is not None and facts.loaded.is_narrow
     uses_loaded_values = updates and decision.action in (Action.RESTORE, Action.START_NEW)
     if is_narrow and uses_loaded_values:
@@ -165,7 +182,10 @@ def report(name: str, facts: Facts, decision: Decision, cause: str, archived_run
         is_exact, text = False, _RERUN.format(updates)
     displaces_steps = goes_back or (reason is Reason.OTHER_STATE and facts.loaded is not None)
     if cause and displaces_steps:
-        is_exact, text = False, f"The job has {cause} the EMA that it had loaded, so the run changes for good. {text}"
+        is_exact, text = (
+            False,
+            f"The job has {cause} the EMA that it had loaded, so that EMA now replaces the stored one. {text}",
+        )
     if not text:
         return False
     if is_exact:

@@ -129,12 +129,16 @@ def taking_again(session: Session, waits: bool, leave: Callable[[], None], join:
     use. This is a collective: all ranks must call it.
     """
     topology, has_name = session.topology, True
-    is_given_back = not all(topology.gather("who has the name", session.has_name))
+    is_given_back = not all(topology.gather("check that all ranks still own the EMA's name", session.has_name))
     is_unregistered = session.record.mismatch in ("layout", "tensors")
     with contextlib.ExitStack() as stack:
         if is_given_back:
             leave()
-            has_name = not any(topology.gather("who has another EMA of the name", _is_held_here(session.name)))
+            has_name = not any(
+                topology.gather(
+                    "check whether another EMA in the process has the same name", _is_held_here(session.name)
+                )
+            )
         must_take = has_name and (is_given_back or (waits and is_unregistered))
         if must_take:
             try:
@@ -144,7 +148,11 @@ def taking_again(session: Session, waits: bool, leave: Callable[[], None], join:
             except Error as error:
                 # Two errors only mean that the name is taken: ExistsError if another job uses it, and BusyError if the
                 # daemon of another node has the run.
-                if not any(topology.gather("why the name is refused", isinstance(error, (ExistsError, BusyError)))):
+                if not any(
+                    topology.gather(
+                        "check why the daemon refused the EMA's name", isinstance(error, (ExistsError, BusyError))
+                    )
+                ):
                     raise
                 has_name = False
         yield has_name
@@ -153,12 +161,12 @@ def taking_again(session: Session, waits: bool, leave: Callable[[], None], join:
 def choose_another(session: Session) -> str:
     """Returns a free name for an EMA that has lost its own, and warns the user. All ranks must call it."""
     before, topology = session.name, session.topology
-    free = topology.together(lambda: free_name(session.client, before, session), "find a free name")
+    free = topology.together(lambda: free_name(session.client, before, session), "find an unused name for the EMA")
     name = topology.gather("a free name", free)[0]
     if topology.is_first:
         is_here = session.record.phase is Phase.DISPLACED or (_is_held_here(before) and not session.has_name)
         taker = "another EMA in this process" if is_here else "another job"
-        warn(f"{taker} has taken the name '{before}', so this one continues as '{name}'", UsageWarning)
+        warn(f"{taker} has taken the name '{before}', so this EMA continues as '{name}'", UsageWarning)
     return name
 
 
@@ -191,10 +199,14 @@ def taking(session: Session, waits: bool = True) -> Iterator[None]:
             users = topology.together(lambda: _users(client, name, topology.rank, topology.world), "take the name")
             starts_waiting = users and first is None and seconds
             if starts_waiting:
-                _log.warning("'%s' is in use: waiting up to %g s for the job that has it to end", name, seconds)
+                _log.warning(
+                    "'%s' is in use: waiting up to %g s for the other job that trains under that name to end",
+                    name,
+                    seconds,
+                )
                 _ask(client, name, first := users)
             mine = is_locked and not users, is_locked and _are_lost(first or [], users), time.monotonic() >= due
-            are_free, are_lost, are_over = zip(*topology.gather("whether the name is free", mine))
+            are_free, are_lost, are_over = zip(*topology.gather("check whether the EMA's name is unused", mine))
             may_take = all(are_free) or (all(are_lost) and any(are_over))
             if may_take:
                 yield
@@ -202,9 +214,9 @@ def taking(session: Session, waits: bool = True) -> Iterator[None]:
         if any(are_over):
             raise error_from(
                 ExistsError.code, ExistsError.name,
-                f"'{name}' is in use: another job is running and averages under this name. Let it end, or give this "
-                f"one another name, for example name='{free_name(client, name)}'. A job that only evaluates a "
-                "checkpoint can leave name= out",
+                f"'{name}' is in use: another job is running and averages under this name. Wait for that job to end, "
+                f"or give this EMA another name, for example name='{free_name(client, name)}'. A job that only "
+                "evaluates a checkpoint can leave name= out",
             )  # fmt: skip
         time.sleep(_POLL_SECONDS)
 
@@ -212,8 +224,8 @@ def taking(session: Session, waits: bool = True) -> Iterator[None]:
 def taken_error(name: str) -> Error:
     return error_from(
         FencedError.code, FencedError.name,
-        f"another EMA of this process has taken the name '{name}'. Give each a name of its own; this one gets one with its "
-        "next update, and can be read then",
+        f"another EMA of this process has taken the name '{name}'. This EMA cannot be read until its next update "
+        "gives it a new name. Pass a different name= to each EMA",
     )  # fmt: skip
 
 

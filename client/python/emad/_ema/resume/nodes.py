@@ -41,7 +41,7 @@ def combined(session: Session, facts: Facts, mine: AtNode, loaded: Tensors | Non
 
     `loaded` has this rank's shards of a loaded state, under the names that the daemon's views use.
     """
-    every = session.topology.gather("the runs of the nodes", mine)
+    every = session.topology.gather("list the runs stored on each node", mine)
     currents = [one.current for one in every]
     if facts.loaded is None:
         current = _at_common_step(facts, currents)
@@ -111,13 +111,13 @@ def _similar_runs(session: Session, current: Run, loaded: Tensors) -> set[str]:
     topology, parts = session.topology, parts_of(loaded)
     mine = lineage.first_branch(current.branches), _samples(session) if topology.rank == 0 else []
     votes: Counter[str] = Counter()
-    for run, samples in topology.gather("samples of the stored shards", mine):
+    for run, samples in topology.gather("collect sample values of the stored shards", mine):
         for box, numbers in samples:
             stored = torch.tensor(numbers, dtype=torch.float64, device="cpu")
             own = [part for part in parts.get(box.tensor, ()) if part[0].shape == box.shape]
             for place, values in values_in(box.offset, box.extent, own):
                 votes[run] += resemblance.vote(stored[place], values)
-    every = topology.gather("which runs are similar", votes)
+    every = topology.gather("find the stored runs that resemble the model's weights", votes)
     return {run for theirs in every for run in theirs if sum(one[run] for one in every) > 0}
 
 

@@ -243,7 +243,8 @@ class Opener:
         note, writer = replicas.elsewhere
         if note.updates not in (decision.updates, self.inquiry.first.updates):
             warn(
-                f"'{self._session.name}': the EMA on this host begins at step {decision.updates}, and that on "
-                f"{writer.host} at step {note.updates}, so the hosts evaluate different values. {messages.EXACT}",
+                f"'{self._session.name}': the EMA on this host begins at step {decision.updates}, but the EMA on "
+                f"{writer.host} begins at step {note.updates}, so the hosts evaluate different values. "
+                f"{messages.EXACT}",
                 ResumeWarning,
             )

@@ -28,7 +28,11 @@ class Peeker:
             return False
         self._pending.script.forget_trial()
         marks = self._pending.script.marks()
-        is_stale = any(session.topology.gather("who has loaded weights", peeked is None or peeked.marks != marks))
+        is_stale = any(
+            session.topology.gather(
+                "check which ranks have loaded model weights", peeked is None or peeked.marks != marks
+            )
+        )
         must_decide = is_stale or (occasion == "use" and self._pending.held is None)
         if must_decide:
             with self._opener.named(waits=False) as has_name:

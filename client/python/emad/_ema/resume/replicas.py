@@ -346,7 +346,10 @@ class Follower(Resumer):
             self._has_loaded = False
         elif self.held is None and note.loads > self._loads:
             self._has_loaded = False
-            text = "rank 0 has published another state, so this rank no longer reads the one that it loaded"
+            text = (
+                "rank 0 has loaded another state_dict, so this rank now reads rank 0's EMA instead of the state_dict "
+                "that it loaded itself"
+            )
             warn(f"'{self._session.name}': {text}. Call dist.barrier() before load_state_dict()", ResumeWarning)
 
     def _await(self, is_wanted: Callable[[Note], bool]) -> Note:

@@ -56,7 +56,9 @@ def survey(
     values = None if state is None or state.is_own else state.profiles[session.options.profile]
     history = topology.together(session.history, _ASKING)
     given = fingerprint
-    fingerprint = topology.together(lambda: given or fingerprint_of(session, weights), "sum up its weights")
+    fingerprint = topology.together(
+        lambda: given or fingerprint_of(session, weights), "compute the checksum of its weights"
+    )
     found = former = Recognition()
     can_compare = all(topology.gather("who is registered", trainer is not None)) and trainer is not None and fingerprint
     if can_compare:
@@ -105,7 +107,7 @@ def survey(
     is_rounded = values is not None and fingerprint is not None and fingerprint.is_rounded
     current = replace(current, has_gaps=gaps > 0, excludes_gaps=excludes_gaps)
     mine = current, archived, sum(votes), is_rounded
-    currents, archives, all_votes, are_rounded = zip(*topology.gather("the runs under the name", mine))
+    currents, archives, all_votes, are_rounded = zip(*topology.gather("list the stored runs of this EMA", mine))
     facts = replace(facts, are_weights_rounded=all(are_rounded), is_archiving=history.get("directory", "") is not None)
     if facts.is_moved or (is_marked and topology.plan is not None):
         here = nodes.AtNode(current, nodes.better_archived(current, archived), sum(votes))
@@ -119,7 +121,7 @@ def as_if_restored(session: Session, facts: Facts, index: int) -> Facts:
     run, steps = facts.archived[index], frozenset[int]()
     with contextlib.suppress(Error):
         steps = steps_in(session.client.history(run.model)) if run.model else steps
-    steps = frozenset.intersection(*session.topology.gather("the steps of an archived run", steps))
+    steps = frozenset.intersection(*session.topology.gather("list the steps of an archived run", steps))
     return replace(facts, current=replace(run, versions=steps), archived=(), mismatch="none")
 
 
@@ -228,8 +230,10 @@ def _recognize(session: Session, checksum: int) -> Recognition:
     if topology.world > 1:
         with contextlib.suppress(Error):
             trainer.recognize(checksum, 0)
-    topology.gather("the weights are named", None)
-    return topology.together(lambda: trainer.recognize(checksum, None), "ask the daemon about its weights")
+    topology.gather("wait until all ranks have sent the checksums of their weights", None)
+    return topology.together(
+        lambda: trainer.recognize(checksum, None), "ask the daemon whether the model's weights match a stored run"
+    )
 
 
 def _has_values(weight: torch.Tensor) -> bool:

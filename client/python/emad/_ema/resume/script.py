@@ -56,7 +56,7 @@ class Observation(NamedTuple):
 
 def exchange(session: Session, mine: Observation) -> Observation:
     """Combines the observations of all ranks. This is a collective: all ranks must call it."""
-    ranks = session.topology.gather("what the script has done", mine)
+    ranks = session.topology.gather("compare the ranks' training progress", mine)
     optimizer, optimizer_steps = optim.furthest((one.optimizer, one.optimizer_steps) for one in ranks)
     return Observation(optimizer, optimizer_steps, *map(max, list(zip(*ranks))[2:]))
 

@@ -164,7 +164,7 @@ def _leave(client: Client, name: str, run: str, rank: int, leave: Callable[[], N
             if note.failure is not None and current not in ("", note.run):
                 raise note.failure
             if current and current == note.run != run:
-                text = "'%s': The job has made no update, so the run is at step %d again"
+                text = "'%s': The job has made no update, so the stored EMA is restored: the run is at step %d again"
                 _log.warning(text, name, step, extra={"reason": "undone"})
     except Error as error:
         text = "'%s': The job has made no update, but the run stays archived: %s. %s restores it"

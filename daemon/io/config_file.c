@@ -310,8 +310,8 @@ static void line_go_on(struct reading *reading, char *text)
 		return;
 	if (reading->passed >= 0) {
 		reason_set(&why, 0,
-		           "this indented line continues %s, but follows a commented-out %s=: if it belongs to that, "
-		           "comment it out too",
+		           "this indented line continues %s, but follows a commented-out %s=: if the line belongs to "
+		           "the commented-out key, comment it out too",
 		           config_keys[reading->last].name, config_keys[reading->passed].name);
 		doubt(reading, reading->section, &why);
 	}
@@ -389,7 +389,7 @@ static bool line_read(struct reading *reading)
 		return false;
 	}
 	if (reading->line == 1 && typed_is_utf16(reading->text, count)) {
-		fault(reading, "the file is in UTF-16: save it in UTF-8; nothing of it was read");
+		fault(reading, "the file is in UTF-16: save it in UTF-8; the whole file is ignored");
 		return false;
 	}
 	if (holds_nul)

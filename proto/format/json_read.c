@@ -59,7 +59,8 @@ bool json_read_is_over(struct json_read *reader)
 static int expected(const struct json_read *reader, const char *what, struct reason *reason)
 {
 	if (reader->at == reader->end)
-		return reason_set(reason, STATUS_ECORRUPT, "%s expected at byte %zu of the header, where it ends", what,
+		return reason_set(reason, STATUS_ECORRUPT,
+				  "%s expected at byte %zu of the header, but the header ends there", what,
 		                  json_read_offset(reader));
 	if ((unsigned char)*reader->at < ' ' || (unsigned char)*reader->at >= 0x7f)
 		return reason_set(reason, STATUS_ECORRUPT, "%s expected at byte %zu of the header, found 0x%02x", what,

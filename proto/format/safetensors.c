@@ -96,11 +96,15 @@ int safetensors_header_bytes(const uint8_t first[8], uint64_t file_bytes, uint64
 		return reason_set(reason, STATUS_ECORRUPT, "it is not a safetensors file but %s", other_kind(first));
 	if (bytes > HEADER_BYTES_MAX)
 		return reason_set(reason, STATUS_ECORRUPT,
-		                  "the header claims %" PRIu64 " bytes, at most %d are allowed", bytes,
+		                  "the file is damaged or not safetensors: the header claims %" PRIu64 " bytes, at "
+		                  "most %d are allowed",
+		                  bytes,
 		                  HEADER_BYTES_MAX);
 	if (file_bytes < SIZE_BYTES || bytes > file_bytes - SIZE_BYTES)
 		return reason_set(reason, STATUS_ECORRUPT,
-		                  "the header claims %" PRIu64 " bytes, but the file has %" PRIu64, bytes, file_bytes);
+		                  "the file is truncated or damaged: the header claims %" PRIu64 " bytes, but the "
+		                  "file has %" PRIu64,
+		                  bytes, file_bytes);
 	*ret_bytes = SIZE_BYTES + bytes;
 	return 0;
 }
@@ -189,7 +193,8 @@ static int numbers_parse(struct json_read *reader, uint64_t *ret_numbers, uint32
 		do {
 			if (count == number_max)
 				return reason_set(reason, STATUS_ECORRUPT,
-				                  "more than %u numbers in the array that reaches byte %zu", number_max,
+				                  "the header has more than %u numbers in the array at byte %zu",
+				                  number_max,
 				                  json_read_offset(reader));
 			code = json_read_number(reader, &ret_numbers[count++], reason);
 			if (code)
@@ -354,7 +359,8 @@ static int header_parse(struct parser *parser, struct reason *reason)
 	int code;
 
 	if (!json_read_take(reader, '{'))
-		return reason_set(reason, STATUS_ECORRUPT, "the header does not begin with '{'");
+		return reason_set(reason, STATUS_ECORRUPT,
+				  "the file is damaged or not safetensors: the header does not begin with '{'");
 	if (!json_read_take(reader, '}')) {
 		do {
 			char *name;

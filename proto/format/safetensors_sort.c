@@ -158,7 +158,7 @@ static int entries_place(struct safetensors *safetensors, bool is_excerpt, struc
 			                  "tensor '%.*s' begins at byte %" PRIu64 " of the data, where %" PRIu64
 			                  " is expected: %s",
 			                  sentence_name_bytes(entry->name), entry->name, entry->offset, at,
-			                  entry->offset > at ? "there is a hole" : "tensors overlap");
+			                  entry->offset > at ? "there is a hole between tensors" : "tensors overlap");
 		if (at > data_bytes || entry->bytes > data_bytes - at)
 			return reason_set(reason, STATUS_ECORRUPT,
 			                  "tensor '%.*s' ends at byte %" PRIu64 " of the data, but the data has "
@@ -171,7 +171,8 @@ static int entries_place(struct safetensors *safetensors, bool is_excerpt, struc
 		safetensors->file_bytes = safetensors->data_offset + at;
 	else if (at != data_bytes && !is_excerpt)
 		return reason_set(reason, STATUS_ECORRUPT,
-		                  "the tensors end at byte %" PRIu64 " of the data, but the data has %" PRIu64 " bytes",
+		                  "the file has extra bytes: the tensors end at byte %" PRIu64 " of the data, but "
+		                  "the data has %" PRIu64 " bytes",
 		                  at,
 		                  data_bytes);
 	return 0;

@@ -328,7 +328,7 @@ void filesystem_describe(const struct filesystem *filesystem, char *text, size_t
 		"has locks for one node only, so a daemon of an earlier release on another node could write to it at "
 		"the same time",
 		"cannot exchange two directories atomically, so emad uses several renames",
-		"reports other file owners than the real ones",
+		"does not report the real owners of files",
 	};
 	size_t used = 0;
 

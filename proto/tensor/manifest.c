@@ -80,7 +80,8 @@ static int tensor_check(struct tensor *tensor, const char *name, size_t name_byt
 	if (code)
 		return code;
 	if ((unsigned)tensor->dtype >= DTYPE_COUNT)
-		return reason_set(reason, STATUS_EMANIFEST, "tensor '%.*s': dtype number %u is unknown, %d is the last",
+		return reason_set(reason, STATUS_EMANIFEST,
+				  "tensor '%.*s': dtype number %u is unknown (the highest valid number is %d)",
 		                  sentence_name_bytes(ret_name), ret_name, (unsigned)tensor->dtype, DTYPE_COUNT - 1);
 	code = shape_elements(tensor->extents, tensor->dimension_count, tensor->dtype, &tensor->element_count);
 	if (code)

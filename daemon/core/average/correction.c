@@ -62,8 +62,9 @@ int corrections_check(const struct profile *profiles, uint32_t count, struct rea
 			            correction_needs(profiles[q].name, &profiles[p]);
 		if (!is_needed)
 			return reason_set(reason, STATUS_EPROFILE,
-			                  "profile '%s': part= is reserved for the daemon: omit it. The parts can be "
-			                  "read as the profiles NAME-average and NAME-start",
+			                  "profile '%s': part= is reserved for the daemon: omit it. To read the two "
+			                  "parts of a bias-corrected EMA, use the profiles NAME-average and "
+			                  "NAME-start",
 			                  profiles[p].name);
 	}
 	return 0;
@@ -118,8 +119,8 @@ int correction_find(const struct profile *profiles, uint32_t count, uint32_t ind
 			return code;
 		if (place < 0 || profile_compare(&profiles[place], 1, &derived, 1, NULL) != 0)
 			return reason_set(reason, STATUS_EPROFILE,
-			                  "profile '%s' needs the helper profile '%s', which is missing or has "
-			                  "another schedule",
+			                  "the bias correction of profile '%s' needs the helper profile '%s', which "
+			                  "is missing or has another schedule",
 			                  profiles[index].name, derived.name);
 		*places[part] = (uint32_t)place;
 	}

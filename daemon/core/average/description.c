@@ -52,7 +52,8 @@ int description_encode(const struct manifest *manifest, const struct profile *pr
 static int corrupt(int code, struct reason *reason)
 {
 	return code == -ENOMEM ? code
-	                        : reason_set(reason, STATUS_ECORRUPT, "its description of profiles and tensors is damaged");
+	                        : reason_set(reason, STATUS_ECORRUPT,
+					     "the stored description of profiles and tensors is damaged");
 }
 
 static int profiles_decode(const char *text, struct profile *ret_profiles, uint32_t *ret_count, struct reason *reason)

@@ -59,7 +59,8 @@ static int images_make(struct geometry *geometry, size_t metadata_capacity, stru
 	code = layout_slot(image_bytes, geometry->profile_count, geometry->manifest->tensor_count,
 	                   geometry->description_bytes, &places);
 	if (code)
-		return reason_set(reason, STATUS_ELIMIT, "the EMAs of %u profiles have more than 2^63 bytes",
+		return reason_set(reason, STATUS_ELIMIT,
+				  "the EMAs of %u profiles are too large: together they need more than 2^63 bytes",
 		                  geometry->profile_count);
 	memcpy(geometry->region_offsets, places.regions, sizeof places.regions);
 	geometry->notes_offset = places.notes;

@@ -30,8 +30,8 @@ static const struct {
 	[SHARE_HTTP] = { "connections", "exist", "http-connections-max" },
 	[SHARE_REFUSALS] = { "connections", "are refused", "a fixed limit" },
 	[SHARE_BODY_BYTES] = { "bytes of message bodies", "are arriving", "receiving-max" },
-	[SHARE_REPLY_BYTES] = { "bytes of replies", "wait for their readers", "replies-max" },
-	[SHARE_LEASES] = { "leases of remote readers", "exist", "a fixed limit" },
+	[SHARE_REPLY_BYTES] = { "bytes of replies", "are waiting to be read", "replies-max" },
+	[SHARE_LEASES] = { "views of remote readers", "exist", "a fixed limit" },
 };
 
 void shares_finish(struct shares *shares)

@@ -278,11 +278,14 @@ static bool offer_answer(struct call *call, const struct web_request *request, c
 	outcome = web_range_choose(&conditions, offer->tag, offer->bytes, &answer->offset, &answer->byte_count);
 	switch (outcome) {
 	case WEB_MISMATCH:
-		answer_error(answer, 412, -ESTALE, "If-Match does not match the newest version");
+		answer_error(answer, 412, -ESTALE,
+			     "If-Match does not match the newest version: the EMA has changed, so restart the "
+			     "download");
 		header(answer, "ETag", "%s", offer->tag);
 		return false;
 	case WEB_UNSATISFIABLE:
-		reason_set(&call->reason, -ERANGE, "the range starts past the end: there are %" PRIu64 " bytes",
+		reason_set(&call->reason, -ERANGE,
+			   "the requested range starts past the end of the file, which has %" PRIu64 " bytes",
 			   offer->bytes);
 		answer_error(answer, 416, -ERANGE, call->reason.text);
 		header(answer, "Content-Range", "bytes */%" PRIu64, offer->bytes);

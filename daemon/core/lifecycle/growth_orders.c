@@ -63,7 +63,7 @@ static void slot_refused(const struct service *service, struct model *model, int
 			      model->name,
 			      versions_whole_count(&model->versions) == HOLES_SLOT_COUNT && model->versions.former >= 0
 				      ? "if the job is killed, the nodes may have no common step to resume from"
-				      : "updates have to wait for readers and checkpoints",
+				      : "training may pause while the EMA is being read or saved",
 			      reason->text[0] ? reason->text : status_text(code));
 	model->growth.told = true;
 }
@@ -142,7 +142,7 @@ static void stage_refused(const struct service *service, const struct model *mod
 	if (!at->growth.told && code != STATUS_ESHUTDOWN)
 		service_event(service, EVENT_WARNING, model->name, code,
 		              "%s: rank %" PRIu32 " has to wait for each push to be averaged, because there is no "
-		              "memory for another staging buffer: %s",
+		              "memory for a second copy of its weights: %s",
 		              model->name, rank, reason->text[0] ? reason->text : status_text(code));
 	at->growth.told = true;
 }

@@ -208,7 +208,8 @@ void replace_sweep(struct service *service, struct model *model)
 	if (has_failed && replace_undo_restore(service, model))
 		return;
 	service_event(service, has_failed ? EVENT_WARNING : EVENT_NOTICE, model->name, 0,
-		      "%s: its trainer exited while it was loading a state: the run on disk stays the current one%s",
+		      "%s: its trainer exited while it was loading a state into the EMA: the load is discarded, and "
+		      "the run on disk stays the current one%s",
 		      model->name,
 		      has_failed ? ", without the steps and scores that could not be written" : "");
 	service_remove(service, model);

@@ -138,8 +138,8 @@ static int fit(struct model *model, struct reason *reason)
 		return code;
 	if (code)
 		return reason_set(reason, STATUS_EMANIFEST,
-		                  "the checkpoint of step %" PRIu64 " has other tensors: %.200s; use 'emactl import' "
-		                  "to load its files as a new model",
+		                  "the checkpoint of step %" PRIu64 " has other tensors than the current model: "
+		                  "%.200s; use 'emactl import' to load its files as a new model",
 		                  generation->step, difference.text);
 	for (uint32_t p = 0; p < generation->profile_count; p++)
 		profiles[p] = generation->profiles[p].profile;

@@ -338,7 +338,8 @@ int profile_change_inherit(struct model *successor, const struct host *host, str
 		code = old_average_make(predecessor, successor->geometry, &old_average);
 	if (code) {
 		histories_finish(&histories);
-		return reason_set(reason, code, "not enough memory to resume the earlier EMAs");
+		return reason_set(reason, code,
+				  "not enough memory to resume the earlier EMAs: free some host memory, and try again");
 	}
 	histories_take(&successor->histories, &histories);
 	successor->recent = predecessor->recent;

@@ -149,7 +149,7 @@ static const char *pattern_mistake(const struct manifest *manifest, const char *
 /* "ema: 2 averaged, 1 frozen, 3 by copy=*.running_*, NO TENSOR matches drop=head.*" */
 static void profile_report(const struct model *model, const struct profile *profile, FILE *file)
 {
-	static const char *const words[] = { "averaged", "copied", "frozen", "dropped", "kept from the first call" };
+	static const char *const words[] = { "averaged", "copied", "frozen", "dropped", "kept at their first values" };
 	uint32_t entries[5] = { 0 }, rules[RULE_COUNT_MAX] = { 0 };
 	const char *separator = ": ";
 
@@ -292,7 +292,7 @@ static void memory_report(const struct model *model, FILE *file)
 		return;
 	fputs(", and up to ", file);
 	bytes_print(most, file);
-	fputs(" while it is read, or pushed faster than it is averaged", file);
+	fputs(" while it is read or while updates are queued", file);
 }
 
 void registration_report(const struct model *model, char *text, size_t capacity)

@@ -22,7 +22,7 @@ static int check(struct call *call, const struct model *model)
 
 	if (!newest)
 		return reason_set(&call->reason, STATUS_ENOVERSION,
-		                  "model '%s' has no averaged version yet: its first push has not been applied",
+		                  "model '%s' has no averaged version yet: try again after its first update",
 		                  model->name);
 	if (!checkpoint_lacks_version(call->service, model))
 		return 0;
@@ -186,8 +186,8 @@ int rollback_handle(struct call *call)
 
 	if (call->request->present & REQUEST_HAS(aside) && call->request->aside)
 		return looks ? reason_set(&call->reason, STATUS_EARGUMENT,
-		                          "aside cannot be combined with dry_run: use 'emactl history' to list the "
-		                          "archived runs")
+		                          "restoring an archived run (aside) cannot be combined with dry_run: use "
+		                          "'emactl history' to list the archived runs")
 		             : runs_restore(call);
 	code = call_model(call, &model);
 	if (code)
@@ -197,7 +197,7 @@ int rollback_handle(struct call *call)
 	newest = versions_newest(&model->versions);
 	if (!newest)
 		return reason_set(&call->reason, STATUS_ENOVERSION,
-		                  "model '%s' has no averaged version yet: its first push has not been applied",
+		                  "model '%s' has no averaged version yet: try again after its first update",
 		                  model->name);
 	code = looks ? rollback_look(call, model, call->request->step, &target)
 	              : rollback_reach(call, model, call->request->step, &target);

@@ -150,7 +150,8 @@ int dispatch_request(struct call *call, const uint8_t *header, size_t header_byt
 			code = handlers[request.operation](call);
 		if (code == STATUS_EFENCED && call_is_newer(call))
 			code = reason_set(&call->reason, STATUS_ENOMODEL,
-			                  "an older trainer of this name reconnected first: register this rank again");
+			                  "an older trainer with the same model name reconnected first: register "
+			                  "this rank again");
 		if (code < 0)
 			rights_hide(call, code);
 	}

@@ -21,7 +21,7 @@ int name_ask_handle(struct call *call)
 		return code;
 	reason_set(&asked, 0,
 	           "another job (process %.*s) wants to use this name, and will fail unless this job exits within "
-	           "%" PRIu64 " s: give it its own name=",
+	           "%" PRIu64 " s: give each job its own name=",
 	           (int)(asker.count < ASKER_BYTES_MAX ? asker.count : ASKER_BYTES_MAX), asker.bytes, call->request->timeout_ms / 1000);
 	trainer_be_asked(&model->ranks[rank].trainer, &asked);
 	call_reply(call, &reply, NULL);

@@ -61,7 +61,8 @@ int name_lock_handle(struct call *call)
 		if (lock->client == wanted.client)
 			lock_end(call->service, lock);
 		else if (request->keep)
-			return reason_set(&call->reason, STATUS_EEXISTS, "another job is starting under the name '%s'",
+			return reason_set(&call->reason, STATUS_EEXISTS,
+					  "another job is starting under the name '%s': give each job its own name",
 					  wanted.name);
 	}
 	code = request->keep ? lock_take(call, &wanted) : 0;

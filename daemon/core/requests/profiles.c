@@ -212,8 +212,8 @@ int reschedule_handle(struct call *call)
 	if (!code && (count != model->geometry->profile_count ||
 		      !geometry_is_continued(model->geometry, model->manifest, profiles, count)))
 		code = reason_set(&call->reason, STATUS_EPROFILE,
-				  "these profiles change which tensors of '%s' are kept: restart training with them "
-				  "and resume=adapt",
+				  "these profiles change which tensors of '%s' are kept: restart training with the "
+				  "new profiles and resume=adapt",
 				  model->name);
 	if (!code)
 		code = profiles_want(call, model, profiles, count);

@@ -150,7 +150,8 @@ static int refinement_make(struct call *call, const struct model *model, const s
 		                  "invalid request: refine_bytes needs a profile, must be 4 or 8, and must be larger "
 		                  "than refine_offset");
 	if (!model_newest_facts(model, (uint32_t)geometry_profile(model->geometry, enclosure->profile)))
-		return reason_set(&call->reason, STATUS_ENOVERSION, "profile '%s' has no EMA to refine: seed it first",
+		return reason_set(&call->reason, STATUS_ENOVERSION,
+				  "profile '%s' has no EMA to refine: load values into the profile first",
 		                  enclosure->profile);
 	*ret_refinement = (struct refinement){ (uint8_t)bytes, (uint8_t)offset };
 	return 0;
@@ -180,7 +181,7 @@ static int enclosure_make(struct call *call, const struct model *model, struct e
 			                  model->name, enclosure.profile);
 		if (!code && model_newest_facts(model, (uint32_t)index))
 			code = rights_check_discard(call, model->name, &model->facts.owner,
-			                            "loading values replaces the EMA");
+			                            "loading values would replace the EMA");
 		enclosure.updates = request->updates;
 	}
 	if (!code && request->present & REQUEST_HAS(refine_bytes))
@@ -284,11 +285,12 @@ static int push_take(struct call *call, struct model *model, uint32_t rank, cons
 	if (call->service->stopping && !shutdown_takes(call->service, model, rank, push->step))
 		return reason_set(&call->reason, STATUS_ESHUTDOWN, "the daemon is shutting down");
 	if (push->sequence == 0)
-		return reason_set(&call->reason, STATUS_EARGUMENT, "invalid request: sequence must not be 0");
+		return reason_set(&call->reason, STATUS_EARGUMENT,
+				  "invalid request: the field 'sequence' must not be 0");
 	if (!model->ranks[rank].stages.memory.base)
 		return reason_set(&call->reason, STATUS_EARGUMENT,
-		                  "rank %" PRIu32 " of '%s' has no staging buffers yet: send 'attach' (local) or "
-		                  "'claim' (remote) before pushing",
+		                  "rank %" PRIu32 " of '%s' has no buffers for its weights yet: the client must send "
+		                  "'attach' (local) or 'claim' (remote) before pushing",
 		                  rank, model->name);
 	if (is_update(model, push)) {
 		model->ranks[rank].trainer.push_count++;
@@ -413,12 +415,12 @@ static int stage_lacks(struct call *call, struct model *model, uint32_t rank, in
 
 	if (update_awaited_voter(model, &voter, &step))
 		return reason_set(&call->reason, STATUS_EBUSY,
-		                  "all %" PRIu32 " staging buffers of rank %" PRIu32 " of '%s' are in use: step "
+		                  "all %" PRIu32 " weight buffers of rank %" PRIu32 " of '%s' are in use: step "
 		                  "%" PRIu64 " is waiting for %s to confirm it",
 		                  model->ranks[rank].stages.count, rank, model->name, step, voter.text);
 	if (awaited < 0 || model->facts.coalesces)
 		return reason_set(&call->reason, STATUS_EBUSY,
-		                  "the daemon lags: all %" PRIu32 " staging buffers of rank %" PRIu32 " of '%s' are "
+		                  "the daemon lags: all %" PRIu32 " weight buffers of rank %" PRIu32 " of '%s' are "
 		                  "full; push less often, or give the daemon more workers",
 		                  model->ranks[rank].stages.count, rank, model->name);
 	model->ranks[awaited].trainer.is_late = true;

@@ -41,7 +41,9 @@ int recognize_handle(struct call *call)
 		const struct recognition *other = &model->ranks[r].trainer.recognition;
 
 		if (!other->is_asked && call->expired)
-			return reason_set(&call->reason, STATUS_ETIMEOUT, "rank %" PRIu32 " of '%s' has not reported its initial weights",
+			return reason_set(&call->reason, STATUS_ETIMEOUT,
+					  "rank %" PRIu32 " of '%s' has not reported its initial weights in time: "
+					  "check that every rank creates the EMA",
 			                  r, model->name);
 		if (!other->is_asked) {
 			call->waits = model;

@@ -289,7 +289,8 @@ static int name_grant(struct call *call, struct wish *wish)
 	if (unloaded.run_id != 0 && average_named(call))
 		replaces = unloaded.run_id != call->request->average_id;
 	if (code && replaces)
-		code = rights_check_discard(call, wish->name, unloaded.owner, "a new EMA replaces the one on disk");
+		code = rights_check_discard(call, wish->name, unloaded.owner,
+					    "a new EMA would replace the one on disk");
 	if (code == STATUS_EBUSY)
 		service_event(call->service, EVENT_WARNING, wish->name, code, "not registered: %s", call->reason.text);
 	if (!code && wish->resume == RESUME_MUST)
@@ -317,7 +318,8 @@ static int run_replace(struct call *call, struct wish *wish, struct model *model
 /* Restores the run of a trainer that was taken for dead. */
 static int run_return(struct call *call, const struct wish *wish, struct model *model)
 {
-	int code = rights_check_discard(call, model->name, &model->facts.owner, "this trainer's run would replace another one");
+	int code = rights_check_discard(call, model->name, &model->facts.owner,
+					"this trainer's run would replace another run");
 
 	if (code || (code = replace_flush(call, model)) != 0)
 		return code;
@@ -348,7 +350,8 @@ static int wish_grant(struct call *call, struct wish *wish)
 	if (average_named(call) && !store_earlier_result(call, JOB_UNDO) &&
 	    call->request->average_epoch >= model->facts.trained_since &&
 	    undo_has_displaced(call->service, model, call->request->average_id)) {
-		code = rights_check_discard(call, model->name, &model->facts.owner, "this trainer's run would replace another one");
+		code = rights_check_discard(call, model->name, &model->facts.owner,
+					    "this trainer's run would replace another run");
 		return code ? code : undo_return(call, model, call->request->average_id);
 	}
 	code = average_check(call, model, &gives_way);

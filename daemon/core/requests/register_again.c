@@ -84,8 +84,8 @@ int average_check(struct call *call, const struct model *model, bool *ret_gives_
 		return 0;
 	if (is_replaced(model, call->request))
 		return reason_set(&call->reason, STATUS_EFENCED,
-		                  "a newer trainer has taken over model '%s', so this one can no longer push; to "
-		                  "continue with this one, stop the other and restart it",
+		                  "a newer trainer has taken over model '%s', so this trainer can no longer push; to "
+		                  "undo that, stop the newer job and restart this job",
 		                  model->name);
 	if (is_named_by(model, call->request))
 		return 0;
@@ -135,6 +135,7 @@ void average_follow(struct call *call, struct model *model)
 	facts_fork(&model->facts, &call->service->host, request->average_step, 0);
 	facts_step(&model->facts, request->average_step);
 	service_event(call->service, EVENT_NOTICE, model->name, 0,
-	              "%s: its checkpoint is of step %" PRIu64 ", from before a rollback: the EMA resumes at step %"
-	              PRIu64, model->name, step, model->facts.step);
+	              "%s: the checkpoint of step %" PRIu64 " was written before a rollback, so the EMA resumes at "
+	              "step %" PRIu64,
+	              model->name, step, model->facts.step);
 }

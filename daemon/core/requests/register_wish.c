@@ -57,7 +57,8 @@ static int words_parse(const struct request *request, const struct defaults *def
 	if (!code && wish->has_lineage &&
 	    !lineage_parse(request->lineage.bytes, request->lineage.count, &wish->lineage))
 		code = reason_set(reason, STATUS_EARGUMENT,
-				  "invalid lineage: pass the value that 'history' returns for the run");
+				  "invalid request: the field 'lineage' is malformed; pass the value that 'history' "
+				  "returns for the run");
 	wish->resume = (enum resume)resume;
 	wish->begins_anew = resume == RESUME_NEVER || resume == RESUME_ANEW;
 	wish->rewind = (enum rewind)rewind;
@@ -118,7 +119,7 @@ int wish_make(struct call *call, struct wish *wish)
 		code = reason_set(reason, STATUS_EARGUMENT, "rank %" PRIu64 " is out of range for world size %" PRIu64,
 		                  request->rank, request->world);
 	if (!code && request->client == 0)
-		code = reason_set(reason, STATUS_EARGUMENT, "invalid request: client must not be 0");
+		code = reason_set(reason, STATUS_EARGUMENT, "invalid request: the field 'client' must not be 0");
 	if (!code)
 		defaults = defaults_find(settings->defaults, settings->default_count, wish->name);
 	wish->stride = request->present & REQUEST_HAS(stride) ? request->stride : defaults ? defaults->stride : 1;

@@ -100,7 +100,7 @@ static void remote_lease_end(struct service *service, struct remote_lease *lease
 static int remote_lease_revoked(struct call *call, uint64_t number)
 {
 	return reason_set(&call->reason, STATUS_EREVOKED,
-	                  "this view (lease %016" PRIx64 ") has expired: an update needed its memory, or it was idle "
+	                  "this view (id %016" PRIx64 ") has expired: an update needed its memory, or it was idle "
 	                  "for %" PRIu64 " ms (keepalive); open a newer version",
 	                  number, call->service->settings.keepalive_ms);
 }
@@ -263,7 +263,8 @@ int lease_handle(struct call *call)
 	int code;
 
 	if (number == 0)
-		return reason_set(&call->reason, STATUS_EARGUMENT, "invalid request: lease must not be 0");
+		return reason_set(&call->reason, STATUS_EARGUMENT,
+				  "invalid request: 'lease', the id of the view, must not be 0");
 	if (lease) {
 		if (!remote_lease_stands(lease))
 			return remote_lease_revoked(call, number);

@@ -126,7 +126,8 @@ static int name_resolve(struct call *call, struct request *request, char *name, 
 	}
 	if (stands_alone(service, name) || (!model && catalog_inventory(service, name)->count == 0))
 		return 0;
-	reason_set(&call->reason, 0, "'%s' has no version of step %" PRIu64, run, step);
+	reason_set(&call->reason, 0,
+		   "'%s' has no version of step %" PRIu64 ": 'emactl history' lists the available steps", run, step);
 	if (steps_name_archived(service, run, step, &call->reason))
 		return STATUS_ENOVERSION;
 	return reason_set(&call->reason, STATUS_ENOMODEL,
@@ -145,7 +146,9 @@ static int undo_await(struct call *call, const char *name)
 	if (!call->expired)
 		return CALL_WAIT;
 	return reason_set(&call->reason, STATUS_ETIMEOUT,
-			  "timed out waiting for '%s': a job has loaded a state, but has made no update yet", name);
+			  "timed out waiting for '%s': a job has loaded a state into the EMA, but has made no update "
+			  "yet; try again after its first update",
+			  name);
 }
 
 int resolve_request(struct call *call, struct request *request, char name[MODEL_NAME_BYTES_MAX + 1])

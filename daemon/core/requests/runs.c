@@ -180,7 +180,7 @@ static int restore_reply(struct call *call, uint64_t id, uint64_t step)
 static int restore_choose(struct call *call, const char *name, const struct model *model, uint64_t *ret_id)
 {
 	const struct unloaded unloaded = loader_unloaded(call->service, name);
-	const char *what = "this replaces an EMA";
+	const char *what = "restoring a run would replace the current EMA";
 	const struct stored_run *run;
 	struct run_list runs;
 	int code = catalog_runs(call->service, name, &runs);

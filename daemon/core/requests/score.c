@@ -49,8 +49,10 @@ static int version_check(struct call *call, const struct model *model)
 	at = slot < 0 ? NULL : model->versions.slots[slot];
 	if (request->present & REQUEST_HAS(published_us) && at && at->step == request->step &&
 	    at->published_us != request->published_us && !facts_are_back_at(&model->facts, at->version))
-		return reason_set(&call->reason, STATUS_ENOVERSION, "step %" PRIu64 " of '%s' was recomputed since it was read, so this "
-		                  "score belongs to another version", request->step, model->name);
+		return reason_set(&call->reason, STATUS_ENOVERSION,
+				  "step %" PRIu64 " of '%s' was recomputed since it was read, so this score belongs "
+				  "to another version: read and evaluate the step again",
+				  request->step, model->name);
 	return 0;
 }
 
@@ -110,8 +112,8 @@ static int repeated_keep(struct call *call, struct model *model, const struct sc
 		return version_keep(call, model);
 	if (score && is_best)
 		return reason_set(&call->reason, STATUS_ENOVERSION,
-		                  "step %" PRIu64 " of '%s' was repeated; its earlier version is kept, because that "
-		                  "has a best score which the new one does not beat",
+		                  "step %" PRIu64 " of '%s' was repeated; its earlier version is kept, because the "
+		                  "new version does not beat its best score",
 		                  step, model->name);
 	return 0;
 }

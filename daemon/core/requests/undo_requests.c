@@ -17,7 +17,7 @@ static int request_take(struct call *call, char ret_name[MODEL_NAME_BYTES_MAX + 
 {
 	const struct text text = call->request->model;
 	const struct model *model = service_find(call->service, text.bytes, text.count);
-	const char *what = "this changes the model's current run";
+	const char *what = "this request would change the model's current run";
 	struct unloaded unloaded;
 	int code = model_name_check(text.bytes, text.count, &call->reason);
 

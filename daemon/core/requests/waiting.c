@@ -211,7 +211,8 @@ static void retry(struct service *service, const struct instant *now, struct wai
 			return;
 		}
 		reason_set(&call.reason, code,
-			   ends ? "the daemon is shutting down" : "the request timed out in the daemon");
+			   ends ? "the daemon is shutting down" : "the request timed out in the daemon: try again, "
+								  "or use a longer timeout");
 		waiting->protocol->fail(service, &waiting->exchange, code, &call.reason);
 	}
 	waiting_drop(service, waiting);

@@ -30,7 +30,8 @@ static void revocation_tell(const struct service *service, const struct model *m
 
 	service_event_about(service, &about,
 	                    "%s: %" PRIu64 " view%s revoked: an update waited for memory that readers had held for "
-	                    "longer than %" PRIu64 " ms (lease-min); raise slots= or lease-min= to avoid this",
+	                    "longer than %" PRIu64 " ms (lease-min); raise slots= or lease-min= in emad.conf to "
+	                    "avoid this",
 	                    model->name, count, count == 1 ? " was" : "s were", service->settings.lease_min_ms);
 }
 
@@ -111,7 +112,8 @@ static void kernels_note(const struct service *service, const struct instant *no
 	faster = kernel_choice_next(&update->kernels) == sets[1];
 	service_event(
 		service, EVENT_NOTICE, model->name, 0,
-		"%s: updates use %s stores from now on, which are faster on this CPU (%.1f ms; %s stores: %.1f ms)",
+		"%s: updates use %s stores from now on, because that way of writing memory is faster on this CPU "
+		"(%.1f ms; %s stores: %.1f ms)",
 		model->name, sets[faster]->stores, (double)update->kernels.least_us[faster] / 1000,
 		sets[!faster]->stores, (double)update->kernels.least_us[!faster] / 1000);
 }

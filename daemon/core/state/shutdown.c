@@ -103,7 +103,8 @@ static void rank_tell(const struct service *service, const struct model *model, 
 		                    "shutdown: %s",
 		                    model->name, stage->step, r,
 		                    lives ? "the next daemon will apply it, or make up for it at the next update"
-		                          : "its trainer has exited, so it is lost unless the shared memory is kept");
+		                          : "its trainer has exited, so the step is lost unless the shared memory is "
+					    "kept");
 	}
 }
 

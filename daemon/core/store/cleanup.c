@@ -208,7 +208,8 @@ static void version_collect(struct service *service, const struct instant *now, 
 	if (keeper == KEEPER_FOR_GOOD)
 		return;
 	service_event(service, EVENT_DEBUG, name, 0,
-		      "%s: deleting the version of step %" PRIu64 ": it has no best score", name, step);
+		      "%s: deleting the version of step %" PRIu64 ": it is not the best version for any metric",
+		      name, step);
 	submit(service, now, directory_job_create(version));
 }
 

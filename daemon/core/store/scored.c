@@ -254,8 +254,8 @@ int scored_write(struct call *call, struct model *model)
 		if (!(call->request->present & REQUEST_HAS(score)) && !call->expired)
 			return CALL_WAIT;
 		return reason_set(&call->reason, STATUS_ENOVERSION,
-				  "step %" PRIu64 " of '%s' cannot be saved: its trainer has not restored all "
-				  "profiles yet",
+				  "step %" PRIu64 " of '%s' cannot be saved: the trainer is still loading the EMA's "
+				  "state; try again afterwards",
 				  step, model->name);
 	}
 	return write_begin(call, model, (uint32_t)slot);
@@ -309,7 +309,8 @@ void scored_follow(struct service *service, const struct instant *now, struct mo
 		if (scores_drop_step(model->facts.scores, at.step, &version))
 			cleanup_drop_version(service, model, &version);
 		service_event(service, EVENT_NOTICE, model->name, 0,
-			      "%s: deleting the scores of step %" PRIu64 ": a crash lost it, and it is computed again",
+			      "%s: deleting the scores of step %" PRIu64 ": that step was lost in a crash, and "
+			      "training repeats it",
 			      model->name, at.step);
 		has_dropped = true;
 		i = SIZE_MAX; /* the rows have moved: start again */

@@ -81,8 +81,8 @@ static int first_step_check(struct segment_order *order, uint64_t need)
 	order->lacking_bytes = need + SPARE_BYTES - have;
 	return reason_set(&order->reason, STATUS_EMEMORY,
 	                  "together with the gradients and optimizer state it needs %" PRIu64 " MB, but only "
-	                  "%" PRIu64 " MB are left in this container (%d MB are reserved): give it more memory, or "
-	                  "train a smaller model",
+	                  "%" PRIu64 " MB are left in this container (%d MB are reserved): give the container more "
+	                  "memory, or train a smaller model",
 	                  need / 1000000, have / 1000000, SPARE_BYTES / 1000000);
 }
 

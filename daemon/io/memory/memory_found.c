@@ -74,19 +74,23 @@ static int finding_add(struct finding *finding, const char *name, int fd, bool i
 		return 0;
 	}
 	if (is_known(&finding->found, segment)) {
-		say(maker, "%s was found twice: the second one is ignored", name);
+		say(maker, "shared memory segment %s was found twice: the second one is ignored", name);
 		close(fd);
 		return 0;
 	}
 	code = memory_segment_take(fd, segment, !is_file, &memory, &detail);
 	if (code == STATUS_ECORRUPT) {
-		say(maker, "%s, left by an earlier daemon%s%.200s, cannot be used and is removed: %s", name,
+		say(maker,
+		    "shared memory segment %s, left by an earlier daemon%s%.200s, cannot be used and is removed: %s",
+		    name,
 		    is_file ? " in " : "", is_file ? maker->directory.path : "", detail.text);
 		memory_forget(maker, name);
 		return 0;
 	}
 	if (code)
-		return reason_set(finding->reason, code, "%s, left by an earlier daemon, cannot be taken over: %.400s", name,
+		return reason_set(finding->reason, code,
+				  "shared memory segment %s, left by an earlier daemon, cannot be taken over: %.400s",
+				  name,
 		                  detail.text);
 	code = finding_append(finding, &memory);
 	if (code) {

@@ -600,7 +600,7 @@ int files_claims_enter(struct files_place *place, struct store_job *job, struct 
 	job->is_taken_over = true;
 	if (job->kind == JOB_FIND || job->kind == JOB_READ)
 		return code;
-	return reason_set(&job->reason, code, "a daemon on %s has taken over the name '%s'",
+	return reason_set(&job->reason, code, "a daemon on %s has taken over the name '%s': give each job its own name",
 			  claim.holder.node[0] ? claim.holder.node : "another node", job->base);
 }
 

@@ -135,7 +135,8 @@ static int directory_delete(const struct files_place *place, int model, const ch
 	if (place->calls->unlinkat(model, name, AT_REMOVEDIR) == 0)
 		return 0;
 	if (errno == ENOTEMPTY || errno == EEXIST)
-		return reason_set(reason, -ENOTEMPTY, "it has files that emad has not written, or that are still open");
+		return reason_set(reason, -ENOTEMPTY,
+				  "the directory has files that emad has not written, or that are still open");
 	return files_failed(place, reason, "removing", name);
 }
 

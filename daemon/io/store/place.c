@@ -97,7 +97,8 @@ int files_claim_check(const struct files_place *place, struct reason *reason)
 	if (!place->is_fenced || !place->is_fenced(place->fence))
 		return 0;
 	return reason_set(reason, STATUS_EBUSY,
-	                  "the lock file of this name is missing: another daemon may have taken over");
+	                  "cannot change the model's files: its lock file is gone, so another daemon may have taken "
+	                  "over the model. Check whether a job on another node uses the same name");
 }
 
 /* ---- sentences --------------------------------------------------------------------------------------------------- */

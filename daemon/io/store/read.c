@@ -64,7 +64,8 @@ int files_bytes_read(const struct files_place *place, int fd, const char *name, 
 		if (count < 0)
 			return files_failed(place, reason, "reading", name);
 		if (count == 0)
-			return reason_set(reason, STATUS_ECORRUPT, "%s ends after %" PRIu64 " of %" PRIu64 " bytes",
+			return reason_set(reason, STATUS_ECORRUPT,
+					  "%s is truncated: it ends after %" PRIu64 " of %" PRIu64 " bytes",
 			                  name, done, byte_count);
 		done += (uint64_t)count;
 		if (place->moved_bytes)
@@ -94,7 +95,7 @@ int files_average_read(const struct files_place *place, int fd, const char *name
 	if (code || checksum == file->checksum)
 		return code;
 	return reason_set(reason, STATUS_ECORRUPT,
-			  "%s is damaged: its checksum is %016" PRIx64 ", the manifest says %016" PRIx64, name,
+			  "%s is damaged: its checksum is %016" PRIx64 ", but the manifest says %016" PRIx64, name,
 			  checksum, file->checksum);
 }
 
@@ -109,8 +110,9 @@ int files_manifest_read(const struct files_place *place, int directory, char **r
 		return code;
 	if (bytes > GENERATION_TEXT_BYTES_MAX) {
 		place->calls->close(fd);
-		return reason_set(reason, STATUS_ECORRUPT, "%s has %" PRIu64 " bytes, at most %" PRIu64
-		                  " are allowed", FILES_MANIFEST, bytes, GENERATION_TEXT_BYTES_MAX);
+		return reason_set(reason, STATUS_ECORRUPT,
+				  "%s is too large: it has %" PRIu64 " bytes, and at most %" PRIu64 " are allowed",
+				  FILES_MANIFEST, bytes, GENERATION_TEXT_BYTES_MAX);
 	}
 	text = malloc(bytes + 1);
 	code = text ? files_bytes_read(place, fd, FILES_MANIFEST, (uint8_t *)text, bytes, reason) : -ENOMEM;

@@ -42,10 +42,12 @@ static void set_aside(const struct files_place *place, int model, const struct g
 	snprintf(aside, sizeof aside, "%s.bad-%" PRIu64, name, job->wall_us / 1000000);
 	reason_write(place, model, name, why.text);
 	if (files_name_aside(place, model, name, aside) != 0)
-		reason_set(&job->reason, 0, "%.300s (it could not be quarantined: %s)", why.text, strerror(errno));
+		reason_set(&job->reason, 0,
+			   "%.300s (the damaged checkpoint could not be moved aside: %s)", why.text, strerror(errno));
 	else if (files_synchronise(place, model) != 0)
-		reason_set(&job->reason, 0, "%.300s (it was quarantined, but syncing failed: %s)", why.text,
-		           strerror(errno));
+		reason_set(&job->reason, 0,
+			   "%.300s (the damaged checkpoint was moved aside, but syncing its directory failed: %s)",
+			   why.text, strerror(errno));
 	store_job_touch(job, job->directory);
 }
 
@@ -60,7 +62,8 @@ static void quarantine(const struct files_place *place, int model, const struct 
 	if (files_claims_enter(&claimed, job, &guard) == 0)
 		set_aside(&claimed, model, checkpoint, job);
 	else
-		reason_set(&job->reason, 0, "%.300s (not quarantined, because another node is writing the run)",
+		reason_set(&job->reason, 0,
+			   "%.300s (the damaged checkpoint is left in place, because another node is writing the run)",
 		           why.text);
 	files_claims_leave(&claimed, job, &guard);
 }
@@ -79,7 +82,8 @@ static int read_conclude(const struct files_place *place, int model, const struc
 		(void)files_run_id_read(place, model, checkpoint, &found_id, &ignored);
 	verdict = read_judge(code, run_id, found_id);
 	if (verdict == READ_REPLACED)
-		return reason_set(&job->reason, -ENOENT, "the checkpoint was replaced by another run's");
+		return reason_set(&job->reason, -ENOENT,
+				  "the checkpoint is gone: another run with the same name has replaced it");
 	if (verdict == READ_QUARANTINE)
 		quarantine(place, model, checkpoint, job);
 	return code;
@@ -148,7 +152,8 @@ static int item_fill(const struct files_place *place, int directory, const struc
 	if (code)
 		return code;
 	if (bytes != item->byte_count)
-		code = reason_set(reason, STATUS_ECORRUPT, "%s has %" PRIu64 " bytes, the manifest says %" PRIu64,
+		code = reason_set(reason, STATUS_ECORRUPT,
+				  "%s has %" PRIu64 " bytes, but the checkpoint's manifest says %" PRIu64,
 		                  name, bytes, item->byte_count);
 	if (!code)
 		code = files_average_read(place, fd, name, item, reason);
@@ -163,7 +168,8 @@ static int item_fill(const struct files_place *place, int directory, const struc
 static void names_settle(const struct files_place *place, int model, int directory, struct store_job *job)
 {
 	if (files_synchronise(place, directory) != 0 || files_synchronise(place, model) != 0)
-		(void)files_failed(place, &job->reason, "it may be lost in a power failure: syncing the directory of",
+		(void)files_failed(place, &job->reason,
+				   "the checkpoint may be lost in a power failure: syncing the directory of",
 		                   job->directory);
 }
 

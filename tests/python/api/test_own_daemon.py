@@ -429,7 +429,7 @@ def test_two_daemons_with_the_same_settings_share_no_port(home: dict[str, str]) 
     said = [trainer.end() for trainer in trainers]
     assert len(pids) == 2
     assert (
-        sum(f"other hosts cannot reach its daemon, because tcp://127.0.0.1:{port} is in use" in text for text in said)
+        sum(f"other hosts cannot reach the daemon, because tcp://127.0.0.1:{port} is in use" in text for text in said)
         == 1
     ), said
     assert sum("other hosts cannot reach this daemon there" in log for log in logs) == 1, logs

@@ -181,7 +181,9 @@ def test_whoever_has_lost_the_name_to_another_training_is_told_and_goes_on(daemo
         said = training.steps()
         # The sentence is the daemon's, or the library's if that knows already.
         assert (
-            len(said) == 1 and re.search("stop the other|can no longer push", said[0]) and "without this EMA" in said[0]
+            len(said) == 1
+            and re.search("stop the (other|newer) job|can no longer push", said[0])
+            and "without this EMA" in said[0]
         )
         with pytest.raises(emad.FencedError):
             training.ema.flush(WAIT_SECONDS)

@@ -350,7 +350,7 @@ def test_a_damaged_one_on_a_read_only_disk_stays_in_its_place_and_is_not_served(
             assert served(client) == expected
             assert client.status()["counters"]["checkpoints_bad"] == 1
             assert newest.exists()
-            process.logged("it could not be quarantined")
+            process.logged("could not be moved aside")
             # When the disk can be written again, the next checkpoint is the newest, and the damaged one is out of its way.
             assert mount("-o", "remount,rw", str(path))
             push(client, 2, 2)

@@ -191,7 +191,7 @@ static const struct {
 	{J("{\"w\\"), 0, "does not end"},
 	{W(F32_4("[0,16],")), 16, "a string expected"},
 	{J("{\"w\":{" F32_4("[0,16]") "},}"), 16, "a string expected"},
-	{J("{\"w\":{" F32_4("[0,16]") "}"), 16, "where it ends"},
+	{J("{\"w\":{" F32_4("[0,16]") "}"), 16, "the header ends there"},
 	/* Members. */
 	{W("\"dtype\":\"F32\",\"shape\":[4]"), 16, "tensor 'w' has no 'data_offsets'"},
 	{W("\"dtype\":\"F32\",\"data_offsets\":[0,16]"), 16, "tensor 'w' has no 'shape'"},
@@ -303,12 +303,14 @@ START_TEST(believes_no_header_size_beyond_the_file_or_the_limit)
 	uint64_t bytes = 5;
 
 	ck_assert_int_eq(safetensors_header_bytes(large, UINT64_MAX, &bytes, &reason), STATUS_ECORRUPT);
-	ck_assert_str_eq(reason.text, "the header claims 100000001 bytes, at most 100000000 are allowed");
+	ck_assert_str_eq(reason.text,
+			 "the file is damaged or not safetensors: "
+			 "the header claims 100000001 bytes, at most 100000000 are allowed");
 	ck_assert_int_eq(safetensors_header_bytes((const uint8_t *)"version https", 134, &bytes, &reason), STATUS_ECORRUPT);
 	ck_assert_str_eq(reason.text, "it is not a safetensors file but a pointer of Git LFS: 'git lfs pull' fetches the file itself");
 	ck_assert_int_eq(safetensors_header_bytes(huge, UINT64_MAX, &bytes, NULL), STATUS_ECORRUPT);
 	ck_assert_int_eq(safetensors_header_bytes(two, 9, &bytes, &reason), STATUS_ECORRUPT);
-	ck_assert_str_eq(reason.text, "the header claims 2 bytes, but the file has 9");
+	ck_assert_str_eq(reason.text, "the file is truncated or damaged: the header claims 2 bytes, but the file has 9");
 	ck_assert_int_eq(safetensors_header_bytes(two, 7, &bytes, NULL), STATUS_ECORRUPT);
 	ck_assert_uint_eq(bytes, 5);
 	ck_assert_int_eq(safetensors_header_bytes(two, 10, &bytes, NULL), 0);

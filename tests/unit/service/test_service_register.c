@@ -323,7 +323,7 @@ START_TEST(a_push_needs_stages_and_a_sequence_number)
 
 	fake_trainer_registered(&trainer, fake_trainer_register(&trainer));
 	answer = fake_host_expect(&host, fake_trainer_push(&trainer, 9, 0, false), STATUS_EARGUMENT);
-	ck_assert_msg(strstr(answer->error, "no staging buffers yet") != NULL, "%s", answer->error);
+	ck_assert_msg(strstr(answer->error, "no buffers for its weights yet") != NULL, "%s", answer->error);
 	fake_trainer_attached(&trainer, fake_trainer_attach(&trainer));
 	fake_host_expect(&host, fake_trainer_push(&trainer, 9, 2, false), STATUS_EARGUMENT);
 	trainer.sequence = UINT64_MAX;
@@ -447,7 +447,7 @@ START_TEST(a_step_that_one_rank_left_out_is_dropped)
 	answer = fake_host_expect(&host, number, 0);
 	ck_assert_str_eq(answer->outcome, "incomplete");
 	ck_assert_str_eq(answer->refusal,
-	                 "step 1 of rank 0 was dropped: another rank has advanced to step 2 without it");
+	                 "step 1 of rank 0 was dropped: another rank has advanced to step 2 without pushing the dropped step");
 	ck_assert_float_eq(fake_average(&host, "net", NULL), 2);
 	ck_assert_uint_eq(counters()->pushes_incomplete, 1);
 }

@@ -154,7 +154,7 @@ START_TEST(a_reserve_waits_for_a_stage)
 	number = fake_trainer_reserve(&trainer, 5000);
 	fake_host_wait(&host, 50);
 	answer = fake_host_expect(&host, late, STATUS_EBUSY);
-	ck_assert_msg(strstr(answer->error, "all 2 staging buffers of rank 0 of 'net'") != NULL, "%s", answer->error);
+	ck_assert_msg(strstr(answer->error, "all 2 weight buffers of rank 0 of 'net'") != NULL, "%s", answer->error);
 	waits(number);
 	fake_host_apply(&host);
 	ck_assert_uint_eq(fake_host_expect(&host, number, 0)->reply.stage, 0);

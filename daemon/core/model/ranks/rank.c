@@ -58,13 +58,13 @@ int rank_holds(const struct rank_record *record, uint64_t client, uint64_t epoch
 		                  "this rank is not registered with the model's current run: register it again");
 	if (!rank_is_held(record))
 		return reason_set(reason, STATUS_EFENCED,
-		                  "a newer trainer is taking over this rank from this one (registration %" PRIu64 "); "
-		                  "to continue with this one, stop the other and restart it",
+		                  "a newer trainer is taking over this rank from this trainer (registration "
+		                  "%" PRIu64 "); to undo that, stop the newer job and restart this job",
 		                  epoch);
 	return reason_set(reason, STATUS_EFENCED,
 	                  "this trainer (registration %" PRIu64 ") was replaced by another trainer (registration "
-	                  "%" PRIu64 ") with the same name and rank; to continue with this one, stop the other and "
-	                  "restart it",
+	                  "%" PRIu64 ") with the same name and rank; to undo that, stop the other job and restart "
+	                  "this job",
 	                  epoch, record->epoch);
 }
 

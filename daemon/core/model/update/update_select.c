@@ -43,8 +43,8 @@ static void drop_incomplete(struct model *model, const struct rank_next *next, s
 	uint64_t step = model->segments.records[next->rank].stages[stage].step;
 
 	reason_set(&model->ranks[next->rank].trainer.refusal, STATUS_EREFUSED,
-	           "step %" PRIu64 " of rank %" PRIu32 " was dropped: another rank has advanced to step %" PRIu64
-	           " without it",
+	           "step %" PRIu64 " of rank %" PRIu32 " was dropped: another rank has advanced to step %" PRIu64 " "
+	           "without pushing the dropped step",
 	           step, next->rank, next->step);
 	drop(model, next->rank, stage, counters);
 }
@@ -109,12 +109,13 @@ static const char *contradiction_find(const struct model *model, const struct ra
 		const struct enclosure *other = &model->ranks[r].enclosures[next->stages[r]];
 
 		if (first->seeds != other->seeds || strcmp(first->profile, other->profile) != 0)
-			return "the ranks did not all load the same profile at this step";
+			return "the ranks did not all load the same profile at this step: load the EMA's state on "
+			       "every rank";
 		if (first->weight != other->weight)
 			return "the ranks passed different values of weight=, which must be the same on all ranks";
 	}
 	if (first->seeds && geometry_profile(model->geometry, first->profile) < 0)
-		return "it loads values into a profile that has been removed";
+		return "the profile that the values were to be loaded into has been removed";
 	return NULL;
 }
 

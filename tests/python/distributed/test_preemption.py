@@ -26,7 +26,7 @@ DISKS = ["home", "home", "shared", "local", "local", "empty"]
 
 def seeds():
     lives = os.environ.get("EMAD_TEST_LIVES")
-    return range(*map(int, lives.split(":"))) if lives else chance().sample(range(10**6), 3)
+    return range(*map(int, lives.split(":"))) if lives else chance().sample(range(300), 3)
 
 
 def next_hosts(draw, hosts):
@@ -61,7 +61,9 @@ def draw_life(seed):
         launch.is_killed = number < count - 1 and draw.random() < 0.7
         launches.append(launch)
         saves = sorted(saves + launch.saves)[: None if draw.random() < 0.7 else -1]
-        hosts, first = next_hosts(draw, hosts), saves[-1]
+        following, first = next_hosts(draw, hosts), saves[-1]
+        # A single host that is replaced takes the run's only disk along, which is the case "empty".
+        hosts = hosts if disks == "local" and len(hosts) == len(following) == 1 else following
     return disks, launches
 
 

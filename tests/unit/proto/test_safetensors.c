@@ -310,7 +310,8 @@ START_TEST(believes_no_header_size_beyond_the_file_or_the_limit)
 	ck_assert_str_eq(reason.text, "it is not a safetensors file but a pointer of Git LFS: 'git lfs pull' fetches the file itself");
 	ck_assert_int_eq(safetensors_header_bytes(huge, UINT64_MAX, &bytes, NULL), STATUS_ECORRUPT);
 	ck_assert_int_eq(safetensors_header_bytes(two, 9, &bytes, &reason), STATUS_ECORRUPT);
-	ck_assert_str_eq(reason.text, "the file is truncated or damaged: the header claims 2 bytes, but the file has 9");
+	ck_assert_str_eq(reason.text,
+			 "the file is truncated or damaged: the header claims 2 bytes, but the file has 9");
 	ck_assert_int_eq(safetensors_header_bytes(two, 7, &bytes, NULL), STATUS_ECORRUPT);
 	ck_assert_uint_eq(bytes, 5);
 	ck_assert_int_eq(safetensors_header_bytes(two, 10, &bytes, NULL), 0);

@@ -40,8 +40,8 @@ START_TEST(a_trainer_hears_once_of_the_first_that_asks_for_its_name)
 	asks("4711 on gpu1");
 	asks("4712 on gpu2");
 	hears(&trainer, 2,
-	      "another job (process 4711 on gpu1) wants to use this name, and will fail unless this job exits within 30 s: "
-	      "give each job its own name=");
+	      "another job (process 4711 on gpu1) wants to use this name, and will fail unless this job exits "
+	      "within 30 s: give each job its own name=");
 	asks("4713 on gpu3");
 	hears(&trainer, 3, NULL);
 }

@@ -129,7 +129,7 @@ class Client(Connection):
     def _joined(self) -> "Client":
         """Opens the daemons of a list as one client of the library, which joins their shards."""
         if self._link.is_closed:
-            raise ClosedError("the client is closed")
+            raise ClosedError("the client is closed: create a new emad.Client()")
         urls = (f"ipc://{node.url}" if str(node.url).startswith("/") else str(node.url) for node in self.nodes)
         names = ("token_file", "tls_ca", "tls_certificate", "tls_key", "tls_name")
         options: Dict[str, Any] = dict(zip(names, self._files))
@@ -462,7 +462,9 @@ class Client(Connection):
         if every < 1:
             raise ValueError("every is 0; it must be at least 1")
         if not (profile is None or isinstance(profile, str) or score):
-            raise ValueError("watching several profiles needs score=True")
+            raise ValueError(
+                "watching several profiles needs score=True: pass it, or give profile= the name of a single EMA"
+            )
         until = None if until_step is None else step_number(until_step)
         texts = tensors if tensors is None or isinstance(tensors, str) else list(tensors)
         daemons = self.nodes or (self,)
@@ -791,7 +793,10 @@ class Client(Connection):
             TimeoutError: The time has passed.
         """
         if (step is None) != (aside or run is not None):
-            raise TypeError("rollback() takes a step, or aside=True, or a run: pass exactly one of them")
+            raise TypeError(
+                "rollback() needs exactly one of step=, run= (the id of an archived run) and aside=True (the newest "
+                "archived run)"
+            )
         if run is not None and (dry_run or before_change):
             raise ArgumentError("dry_run and before_change can be used only with step=, not with an archived run")
         archived = None if step is not None else _library.text(run or "", "run")
@@ -911,5 +916,5 @@ def tell_overflow(exported: Exported, model: str, dtype: Optional[str], path: Un
         warn(
             f"{exported.overflow_count} values of '{model}' are too large for {dtype} and became "
             f"{'448' if dtype == 'F8_E4M3' else 'infinite'} in {os.fspath(path)!r}, the first of them in tensor "
-            f"'{exported.overflow_tensor}'"
+            f"'{exported.overflow_tensor}'. Export with a wider dtype"
         )

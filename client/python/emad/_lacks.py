@@ -37,10 +37,7 @@ def lacks_of(metadata: Mapping[str, str], show: Callable[[], Mapping[str, Any]])
     has_no_buffers = bool(specification) and drops_buffers(specification)
     if has_no_buffers or ";drop=" in specification:
         names = [row["name"] for row in show()["tensors"] if row["entries"].get(metadata["emad.profile"]) == "drop"]
-        why = (
-            f"the profile '{specification}' drops them"
-            + ", because its schedule does not keep buffers" * has_no_buffers
-        )
+        why = f"the EMA's schedule '{specification}' drops them" + ", because it does not keep buffers" * has_no_buffers
         found += [{"count": len(names), "first": name, "why": why} for name in names[:1]]
     return list(filter(None, found))
 
@@ -49,4 +46,4 @@ def warn_lacking(lacks: Mapping[str, Any], path: str | os.PathLike[str]) -> None
     """Warns if an exported file lacks state_dict entries. `lacks` has the format of the ``emad.lacks`` attribute."""
     if lacks.get("count"):
         text = f"lacks {lacks['count']} entries of the model's state_dict, such as '{lacks['first']}'"
-        warn(f"{os.fspath(path)!r} {text}: {lacks.get('why', _WHY)}", ModelWarning)
+        warn(f"{os.fspath(path)!r} {text}: {lacks.get('why', _WHY)}. Load this file with strict=False", ModelWarning)

@@ -63,8 +63,8 @@ class Publisher:
             elif event["event"] == "failed":
                 if not is_failing:
                     warnings.warn(
-                        f"emad: the EMA of step {event['step']} was not published: {event['error']}; publish() will "
-                        "try again with the next version",
+                        f"emad: the EMA of step {event['step']} was not published for serving: {event['error']}; "
+                        "publish() will try again with the next version",
                         EmadWarning, stacklevel=1,
                     )  # fmt: skip
                 is_failing = True

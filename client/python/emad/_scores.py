@@ -147,8 +147,8 @@ def best_in(scores: Mapping[str, Any], model: str, name: str) -> dict[str, Any]:
     if best["model"] is None:
         kept = best.get("fallback")
         way_out = (
-            f"; the best one on disk has {name}={kept['value']:g}: view({kept['model']!r}, {kept['profile']!r}) reads "
-            "it"
+            f"; the best one on disk has {name}={kept['value']:g}: Client().view({kept['model']!r}, "
+            f"{kept['profile']!r}) reads it"
             if kept
             else ""
         )

@@ -370,13 +370,13 @@ def check_piece(source: Source, piece: Optional[Piece]) -> Optional[Piece]:
     if not len(shape) == len(offset) == len(source.shape):
         raise ValueError(
             f"the piece of tensor '{source.name}' has shape {list(shape)} and offset {list(offset)}, but the tensor "
-            f"has {len(source.shape)} dimensions"
+            f"has {len(source.shape)} dimensions: in pieces=, give one size and one offset for each dimension"
         )
     for whole, begin, extent in zip(shape, offset, source.shape):
         if begin < 0 or begin + extent > whole:
             raise ValueError(
                 f"the piece of tensor '{source.name}' at {list(offset)} with extent {list(source.shape)} does not fit "
-                f"into {list(shape)}"
+                f"into {list(shape)}, the shape of the whole tensor: check its offset and shape in pieces="
             )
     return Piece(shape, offset)
 
@@ -386,12 +386,12 @@ def check_names(sources: "list[Source]", tensors: Dict[str, Any]) -> None:
     for source in sources:
         if source.name not in tensors:
             raise ManifestError(
-                f"tensor '{source.name}' was registered, but is missing from the {len(tensors)} pushed tensors: "
-                f"{_ADAPT}"
+                f"tensor '{source.name}' was registered, but is missing from the {len(tensors)} tensors of this "
+                f"update: {_ADAPT}"
             )
     known = {source.name for source in sources}
     for name in tensors:
         if name not in known:
             raise ManifestError(
-                f"tensor '{name}' was pushed, but is not among the {len(sources)} registered tensors: {_ADAPT}"
+                f"tensor '{name}' is in this update, but is not among the {len(sources)} registered tensors: {_ADAPT}"
             )

@@ -103,7 +103,10 @@ class Tuned:
             mark = " (best)" if trial == self.best and self.advice else ""
             lines.append(f"{trial.std:<8g}{trial.decay:<12.7g}{trial.error:7.1%}  {_value_text(trial)}{mark}")
         if not self.advice:
-            lines.append("All trials have the same value, so no length is recommended.")
+            lines.append(
+                "All trials have the same value, so no length is recommended. Check that the evaluation uses the "
+                "weights that it gets."
+            )
             return "\n".join([*lines, *self._stored_lines()])
         error = f"error {100 * self.best.error:.1f} %"
         lines.append(f"For the next run, pass {self.advice} in place of the decay and warm-up ({error}).")
@@ -117,7 +120,7 @@ class Tuned:
         if self.stored is None:
             return []
         value, profile, step = (self.stored[key] for key in ("value", "profile", "step"))
-        line = f"The run's best score is {value:.6g}, of {profile} at step {step}."
+        line = f"The run's best score is {value:.6g}, reached by {profile} at step {step}."
         return [line, self.stored_advice] if self.stored_advice else [line]
 
 
@@ -293,7 +296,7 @@ class _Evaluator:
             warn(f"{title}: skipped after {error!r} at {place.filename}:{place.lineno}", MetricWarning)
             return math.nan
         if not math.isfinite(value):
-            warn(f"{title}: skipped, the value is {value}", MetricWarning)
+            warn(f"{title}: skipped, because your evaluation function returned {value}", MetricWarning)
             return math.nan
         level = logging.WARNING if time.monotonic() - self._began > _QUIET_SECONDS else logging.INFO
         _log.log(level, "%s: %s %.6g", title, self._objective.score or "value", value)
@@ -320,7 +323,7 @@ def _own_trial(
         # part=True suppresses the warning about missing state_dict entries, which the other trials lack too.
         step = run.export(run.model, None, path, dtype=options.dtype and options.dtype.decode(), part=True).step
     except (Error, OSError) as error:
-        warn(f"the run's own EMA: skipped, {error}", MetricWarning)
+        warn(f"the run's own EMA: skipped in the comparison, because it could not be exported: {error}", MetricWarning)
         return None, None
     value = evaluator.value_of(path, "the run's own EMA")
     path.unlink(missing_ok=True)
@@ -337,7 +340,7 @@ def _with_stored(tuned: Tuned, run: Run, metric: str) -> Tuned:
     step, value = stored["step"], stored["value"]
     if tuned.best.value is None or (value >= tuned.best.value if tuned.lower else value <= tuned.best.value):
         return replace(tuned, stored=stored)
-    advice = "That version is better than this result."
+    advice = "That version is better than the best EMA that tuning found."
     if stored["model"]:
         version = [run.model, "--best", metric] if stored is scores["best"] else [stored["model"], stored["profile"]]
         version += ["--from", run.stored_in] if run.stored_in else []
@@ -348,7 +351,7 @@ def _with_stored(tuned: Tuned, run: Run, metric: str) -> Tuned:
         parts = _sums.posthoc(run.directories, None, std=tuned.best.std, model=run.model).parts
         nearest = min((part.step for part in parts), key=lambda one: abs(one - step))
         if nearest != tuned.step:
-            advice += f"\nTo tune near it, pass step={nearest} (--step {nearest})."
+            advice += f"\nTo tune near that version's step, pass step={nearest} (--step {nearest})."
     warn(f"'{run.model}' has {metric}={value:.6g} at step {step}. {advice}", MetricWarning)
     return replace(tuned, stored=stored, stored_advice=advice)
 
@@ -376,7 +379,8 @@ def _state_dict(path: Path) -> dict[str, Any]:
         return map_safetensors(path)[0]
     except ImportError:
         raise ArgumentError(
-            "a state_dict needs PyTorch; with files=True, evaluate() gets the path of a safetensors file"
+            "evaluate() cannot be given a state_dict, because that needs PyTorch: install it, or pass files=True to "
+            "get the path of a safetensors file instead"
         ) from None
 
 

@@ -431,7 +431,10 @@ class View(Mapping):
             found = reading()
         except (ValueError, KeyError, TypeError, AttributeError) as error:
             self.check()  # the daemon may have taken the memory back, and written something else there
-            raise CorruptError(f"the safetensors data of '{self.model}' is damaged: {error}") from error
+            raise CorruptError(
+                f"the safetensors data of '{self.model}' is damaged: {error}. Try another version; `emactl history` "
+                "lists them"
+            ) from error
         if self._handle is not None:
             self.check()
             self._checked = was_checked

@@ -128,7 +128,8 @@ def follow(
             view.close()
             time.sleep(min(left, RETRY_SECONDS))
             raise EmadTimeoutError(
-                f"timed out waiting for a new version of '{model}', after an earlier run was restored under that name"
+                f"timed out waiting for a new version of '{model}', after an earlier run was restored under that "
+                "name. Check that training is running, or pass a longer timeout"
             )
         return view
 
@@ -226,7 +227,7 @@ def _kept_view(
             if _published(versions_of(found)) == _published(versions):
                 return found
             found.close()
-            reason = "training was rolled back, and has repeated this step"
+            reason = "training was resumed or rolled back from an earlier step, and has replaced the EMA of this step"
         except (NoVersionError, NoModelError, EmadTimeoutError) as error:
             reason = str(error)
         except (AwayError, ShutdownError, BusyError, RevokedError):

@@ -214,7 +214,9 @@ class EMACallback(*_CALLBACKS):  # type: ignore[misc]  # mypy does not see Light
             check_alone(self, filter(_swaps_weights, trainer.callbacks))
         if self.ema is not None and trainer.world_size == 1:  # Ctrl-C or an error ended the previous fit().
             self._hide()
-            with training_goes_on("the next fit() resumes the EMA only if the module's weights match its run"):
+            with training_goes_on(
+                "the next fit() resumes the EMA only if the module's weights come from the same training run"
+            ):
                 self._stopped = (
                     trainer.global_step,
                     _Restored(self.ema.state_dict()["ema"], self.ema.updates, self.ema.extras(True)),
@@ -337,7 +339,7 @@ class EMACallback(*_CALLBACKS):  # type: ignore[misc]  # mypy does not see Light
 
     def _replace_weights(self, trainer: Any, checkpoint: dict[str, Any]) -> None:
         """Puts the EMA into a weights-only checkpoint."""
-        with training_goes_on("this checkpoint has the raw weights"):
+        with training_goes_on("this checkpoint has the raw weights instead of the EMA"):
             if _is_deepspeed(trainer):
                 self._update(trainer)
                 checkpoint[_EXTRAS] = self._following(trainer).extras(trainer.is_global_zero, with_values=True)
@@ -357,7 +359,7 @@ class EMACallback(*_CALLBACKS):  # type: ignore[misc]  # mypy does not see Light
         # Load the EMA weights if no training follows: outside fit(), or if a hook loads a checkpoint after training.
         if trainer.state.fn != "fit" or self._final is not None:
             if stored is not None:
-                with training_goes_on("the model has the checkpoint's raw weights"), torch.no_grad():
+                with training_goes_on("the model has the checkpoint's raw weights instead of its EMA"), torch.no_grad():
                     _load_instead(trainer.strategy.model, checkpoint, stored)
         elif "averaging_state" in checkpoint:
             self._logged, self._restored = json.loads(checkpoint.get(_LOGGED, "[]")), stored
@@ -412,7 +414,7 @@ class EMACallback(*_CALLBACKS):  # type: ignore[misc]  # mypy does not see Light
             return
         self._hide()
         model = trainer.strategy.model
-        with training_goes_on("the module keeps the weights of the last step"):
+        with training_goes_on("the module keeps the weights of the last step instead of getting the EMA"):
             ema = self._following(trainer)
             self._final = FinalWeights(ema, model, keeps_raw=ema.is_sharded or trainer.local_rank == 0)
             with self._validation.keeping_own_buffers(model):
@@ -533,7 +535,7 @@ class EMACallback(*_CALLBACKS):  # type: ignore[misc]  # mypy does not see Light
 
     def _show(self, trainer: Any) -> None:
         if self.ema is not None:
-            with training_goes_on("this validation uses the raw weights"):
+            with training_goes_on("this validation uses the raw weights instead of the EMA"):
                 model = trainer.strategy.model
                 self._validation.begin(model, functools.partial(self._following(trainer).average_parameters, model))
 
@@ -666,7 +668,10 @@ def _load_instead(model: torch.nn.Module, checkpoint: dict[str, Any], stored: _R
         found = Places(module)
         placed = {*held_of(found), *canonical_names(place.name for place in found.left_out).values()}
     if unplaced := sorted(values.keys() - placed):
-        text = f"the model lacks {len(unplaced)} tensors of the checkpoint's EMA, such as '{unplaced[0]}'"
+        text = (
+            f"the model lacks {len(unplaced)} tensors of the checkpoint's EMA, such as '{unplaced[0]}', so they are "
+            "not loaded. Check that the checkpoint comes from this model"
+        )
         warn(text, ModelWarning)
 
 

@@ -237,7 +237,8 @@ def start(
     if profile is None:
         if loaded.schedule is None:
             raise ArgumentError(
-                "the state does not record the EMA's schedule: pass profile= (--profile) ema=...:decay=..."
+                "the state does not record the EMA's schedule: pass profile= (--profile) with a name and a schedule, "
+                "such as 'ema=constant:decay=0.999'"
             )
         profile = f"ema={loaded.schedule}"
         if loaded.is_schedule_assumed:
@@ -274,8 +275,8 @@ def start(
 def _warn_if_unnamed(loaded: Loaded) -> None:
     if "param.0" in loaded.tensors:
         _log.warning(
-            "the state has no names, so its tensors are called param.0, param.1, ... A script that passes module= or "
-            "model_cls= would not match these names, and would start a new EMA. In such a script, call "
+            "the state has no names for its tensors, so they are called param.0, param.1, ... A script that passes "
+            "module= or model_cls= would not match these names, and would start a new EMA. In such a script, call "
             "load_state_dict() with this state, or import emad.migrate.load(FILE, module=model)"
         )
 
@@ -288,8 +289,8 @@ def _check_finite(tensors: Mapping[str, torch.Tensor], profile: str) -> None:
         action = next((action for action, _, pattern in patterns if fnmatchcase(name, pattern)), "")
         if action != "drop" and not is_finite(tensor):
             raise ArgumentError(
-                f"tensor '{name}' holds NaN or infinity, which would spoil every EMA that continues from it. If it is a mask, which "
-                f"the model has anyway, leave it out: profile= (--profile) '{schedule};drop={name}'"
+                f"tensor '{name}' holds NaN or infinity, which would spoil every EMA that continues from it. If it is "
+                f"a constant, such as an attention mask, leave it out: profile= (--profile) '{schedule};drop={name}'"
             )
 
 
@@ -354,7 +355,9 @@ def _load_path(path: Path, wanted: _Wanted) -> Loaded:
     if _is_safetensors(path):
         return _load_safetensors(path, wanted)
     if wanted.kind == "safetensors":
-        raise ArgumentError(f"'{path}' is not a safetensors file")
+        raise ArgumentError(
+            f"'{path}' is not a safetensors file: check the path, or omit the kind so that emad detects the format"
+        )
     return _load_pickle(path, wanted)
 
 
@@ -447,7 +450,10 @@ def _load_folder(path: Path, strip: str) -> Loaded:
     except FileNotFoundError:
         configuration = {}
     except (OSError, ValueError) as error:
-        raise ArgumentError(f"'{path}' is not a directory of EMAModel.save_pretrained(): {error}") from error
+        raise ArgumentError(
+            f"'{path}' is not a directory of EMAModel.save_pretrained(): {error}. Check its config.json, or pass the "
+            "weights file itself"
+        ) from error
     if "optimization_step" not in configuration:
         raise ArgumentError(
             f"'{path}' has no config.json with 'optimization_step': no EMA was saved there. To load the weights "
@@ -494,7 +500,10 @@ def _load_trusted(path: Path, options: Dict[str, Any]) -> Any:
             "directory on PYTHONPATH, or omit trust=True (--trust)"
         ) from error
     except (pickle.UnpicklingError, RuntimeError, EOFError, LookupError, ValueError) as error:  # an empty file, a text
-        raise ArgumentError(f"'{path}' is not a file of torch.save, or damaged: {error}") from error
+        raise ArgumentError(
+            f"'{path}' is not a file of torch.save, or damaged: {error}. Check the path, or download or save the file "
+            "again"
+        ) from error
 
 
 def _average_of(source: Any, updates: Optional[int], schedule: Optional[str]) -> Loaded:

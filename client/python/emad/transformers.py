@@ -307,7 +307,7 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # mypy does not see t
         best = self._best_checkpoint
         if not best:
             with (
-                training_goes_on("the model keeps the weights of the last step"),
+                training_goes_on("the model keeps the weights of the last step instead of getting the EMA"),
                 self._validation.keeping_own_buffers(self._trainer.model),
             ):
                 self._following().copy_to(self._trainer.model_wrapped)
@@ -505,7 +505,8 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # mypy does not see t
 
     def _evaluate_average(self, *arguments: Any, **options: Any) -> Any:
         return self._with_average(
-            functools.partial(self._evaluate, *arguments, **options), "this evaluation uses the raw weights"
+            functools.partial(self._evaluate, *arguments, **options),
+            "this evaluation uses the raw weights instead of the EMA",
         )
 
     def _with_average(self, call: Callable[[], Any], otherwise: str) -> Any:
@@ -597,19 +598,19 @@ def _check_private_uses() -> None:
     """Warns about features that will not work because this transformers version has changed its internals."""
     if not _marks_checkpoints():
         warn(
-            f"with transformers {__version__} the EMA is saved after the model, so a checkpoint of a killed job "
-            "may lack it",
+            f"with transformers {__version__} the EMA is saved after the model, so a checkpoint of a killed job may "
+            "lack the EMA. Resume from the previous checkpoint in that case",
             UsageWarning,
         )
     if not hasattr(Trainer, "_load_from_checkpoint"):
         warn(
             f"with transformers {__version__}, resuming may mistake a checkpoint's directory '{_FOLDER}' for another "
-            "PEFT adapter",
+            "PEFT adapter. If that happens, upgrade emad or use an earlier transformers",
             UsageWarning,
         )
     if STEP not in rewrite_logs({_Tag(STEP): 0}):
         warn(
             f"with transformers {__version__}, scores from other processes are not logged as 'ema/NAME', but under "
-            "other names",
+            "other names: look for NAME in your logger",
             UsageWarning,
         )

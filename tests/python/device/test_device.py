@@ -251,7 +251,10 @@ def test_without_page_locks_there_is_pinned_memory(device, client, name, caplog)
             assert device.counts().host_waits == 0
             assert wrong_tensors(ema, training.state()) == []
     assert [record.getMessage() for record in caplog.records if "cannot pin" in record.getMessage()] == [
-        f"'{name}': {DEVICE} cannot pin shared memory, so each update makes an extra copy through pinned memory"
+        (
+            f"'{name}': {DEVICE} cannot pin shared memory, so each update makes an extra copy through pinned memory. "
+            "This costs time, but does not change the EMA"
+        )
     ]
 
 

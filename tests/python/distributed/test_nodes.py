@@ -224,7 +224,7 @@ def test_a_daemon_that_lost_its_part_is_named_when_it_has_begun_anew(together, n
     with pytest.raises(emad.NoModelError):  # which is told once
         trainers[1].flush()
     push_all(trainers, 2)
-    with pytest.warns(RuntimeWarning, match=f"at {nodes[1].url} is younger"):
+    with pytest.warns(RuntimeWarning, match=f"at {nodes[1].url} covers fewer updates"):
         together.view(name, min_step=2)
 
 

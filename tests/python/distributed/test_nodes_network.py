@@ -170,7 +170,7 @@ def test_a_host_holds_up_no_other_and_who_waits_for_it_says_so(switch, tmp_path,
         (first, told), (second, also_told) = [rank.end() for rank in ranks]
         assert (first, second) == (average_of([1, 2, 3]),) * 2
         assert any("waits for rank 1 at node 1 (" in text for text in told), told
-        assert any("waits for other ranks: nothing comes over the network" in text for text in also_told), also_told
+        assert any("waits for other ranks (the network does not respond" in text for text in also_told), also_told
 
 
 @pytest.mark.long

@@ -160,8 +160,8 @@ def test_a_node_that_lost_its_part_begins_it_anew_and_all_ranks_hear_of_it(begin
             3.5,
         )  # of the newest weights that its trainer had pushed, and of these
         for text in (told, also_told):
-            assert any("at node 1 (" in line and "younger" in line for line in text), text
-        with pytest.warns(RuntimeWarning, match=f"at {nodes[1].url} is younger"):
+            assert any("at node 1 (" in line and "covers fewer updates" in line for line in text), text
+        with pytest.warns(RuntimeWarning, match=f"at {nodes[1].url} covers fewer updates"):
             assert values_of(nodes, name) == (4, average_at(4), 3.5)
         assert [step for step, _ in do_all(ranks, "save", str(tmp_path / "whole.safetensors"))] == [4, 4]
         for step in range(5, 13):  # then less than 1 % is left of the difference

@@ -178,7 +178,7 @@ def test_rollback_aside_exchanges_the_average_and_the_one_set_aside(client, name
         with client.view(name) as view:
             assert same(average, {key: value.clone() for key, value in view.state_dict().items()})
     assert bring_back(client, name) == 5
-    with pytest.raises(TypeError, match="a step, or aside"):
+    with pytest.raises(TypeError, match="exactly one of step="):
         client.rollback(name)
     with pytest.raises(emad.ArgumentError, match="dry_run"):
         client.rollback(name, aside=True, dry_run=True)

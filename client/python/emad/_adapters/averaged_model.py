@@ -459,7 +459,7 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         engine.fence()
         spoiled = own.spoiled_by(model)
         if spoiled:  # Keep non-finite weights out of the local average too, as the daemon would refuse them.
-            engine.omit_update(RefusedError(f"'{spoiled}' of the model holds NaN or infinity"))
+            engine.omit_update(RefusedError(f"tensor '{spoiled}' of the model holds NaN or infinity"))
         elif self._prepare_own(own, model):
             is_skipped = False
             if self._own_generation != engine.generation and engine.counted:

@@ -293,7 +293,9 @@ class EMAModel(LateAdapter):
             RuntimeError: Nothing is stored.
         """
         if self.temp_stored_params is None:
-            raise RuntimeError("This ExponentialMovingAverage has no `store()`ed weights to `restore()`")
+            raise RuntimeError(
+                "This ExponentialMovingAverage has no `store()`ed weights to `restore()`: call store() first"
+            )
         write_weights(parameters, self.temp_stored_params)
         self.temp_stored_params = None
 
@@ -402,7 +404,7 @@ class EMAModel(LateAdapter):
             if self._options.own_schedule and trained.specification != before.specification:
                 warn(
                     "assigning the decay or the warm-up has no effect, because "
-                    f"schedule='{self._options.own_schedule}' is given",
+                    f"schedule='{self._options.own_schedule}' is given: omit schedule= to use these attributes",
                     UsageWarning,
                 )
         local = self._local
@@ -447,12 +449,15 @@ class EMAModel(LateAdapter):
 
     def _checked(self, tensors: list[torch.Tensor], what: str) -> list[torch.Tensor]:
         if len(tensors) != len(self._shapes):
-            raise ManifestError(f"got {len(tensors)} {what}, but the EMA has {len(self._shapes)}")
+            raise ManifestError(
+                f"got {len(tensors)} {what}, but the EMA has {len(self._shapes)}: pass the parameters or the "
+                "state_dict of the model that the EMA was created from"
+            )
         for index, (tensor, shape) in enumerate(zip(tensors, self._shapes)):
             if tensor.shape != shape:
                 raise ManifestError(
-                    f"'{self._all_names()[index]}' has shape {list(tensor.shape)} in {what}, but {list(shape)} in "
-                    "the EMA"
+                    f"'{self._all_names()[index]}' has shape {list(tensor.shape)} in {what}, but {list(shape)} in the "
+                    "EMA: check that both come from the same architecture"
                 )
         return tensors
 
@@ -543,7 +548,9 @@ def _names_in(module: torch.nn.Module | None, parameters: Sequence[torch.Tensor]
         return None
     known = {id(parameter): name for name, parameter in named_parameters_in(unwrap(module))}
     if not known.keys() >= set(map(id, parameters)):
-        raise ValueError("some of the parameters do not belong to the model passed as module=")
+        raise ValueError(
+            "some of the parameters do not belong to the model passed as module=: pass the model that owns all of them"
+        )
     names = canonical_names(known.values())
     return [names[known[id(parameter)]] for parameter in parameters]
 

@@ -408,7 +408,8 @@ class EMA(LateAdapter, torch.nn.Module):
         settings = self._assignable()
         if settings[1:] != self._settings[1:]:
             warn(
-                "ignore_names and similar options are read only when the EMA starts: changing them now has no effect",
+                "ignore_names and similar options are read only when the EMA starts: changing them now has no "
+                "effect. Pass them to the constructor",
                 UsageWarning,
             )
         if settings[0] == self._settings[0] or self._engine.attempt(lambda: self._engine.reconfigure(self._schedule())):

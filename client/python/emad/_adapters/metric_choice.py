@@ -99,6 +99,8 @@ class MetricChoice:
         """Warns once if `metrics` or `lower` names a metric that was never logged, which is probably a typo."""
         if self._offered and self._unseen:
             warn(
-                f"no validation has logged {sorted(self._unseen)}; the metrics are {list(self._offered)}", MetricWarning
+                f"no validation has logged {sorted(self._unseen)}; the metrics are {list(self._offered)}. Check the "
+                "names in metrics= and lower=",
+                MetricWarning,
             )
             self._unseen.clear()

@@ -294,7 +294,10 @@ class ExponentialMovingAverage(Adapter):
     def _check_shapes(self, given: Sequence[torch.Tensor], own: Sequence[torch.Tensor], what: str) -> None:
         for name, one, other in zip(self._names, given, own):
             if not is_unreadable(other) and one.shape != other.shape:
-                raise ManifestError(f"'{name}' has shape {list(one.shape)} in {what}, but {list(other.shape)} here")
+                raise ManifestError(
+                    f"'{name}' has shape {list(one.shape)} in {what}, but {list(other.shape)} in the EMA's model: "
+                    "check that both come from the same architecture"
+                )
 
     def _renamed(self, values: Mapping[str, Any]) -> Mapping[str, Any]:
         return values if values.keys() <= set(self._names) else dict(zip(self._names, values.values()))
@@ -363,7 +366,10 @@ def _names_of(parameters: Sequence[torch.nn.Parameter], module: torch.nn.Module 
     known = {id(parameter): name for name, parameter in named_parameters_in(unwrap(module))}
     for index, parameter in enumerate(parameters):
         if id(parameter) not in known:
-            raise ValueError(f"parameter {index} of {len(parameters)} does not belong to the model passed as module=")
+            raise ValueError(
+                f"parameter {index} of {len(parameters)} does not belong to the model passed as module=: pass the "
+                "model that owns all the parameters"
+            )
     names = canonical_names(known.values())
     return [names[known[id(parameter)]] for parameter in parameters]
 

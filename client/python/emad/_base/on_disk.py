@@ -148,7 +148,8 @@ class DiskCheck:
                 time.sleep(_FIRST_POLL_SECONDS)
         except (Error, OSError) as error:
             _log.warning(
-                "'%s': the last steps may not be on disk, because the daemon was lost while writing the EMA: %s",
+                "'%s': the last steps may not be on disk, because the daemon was lost while writing the EMA: %s. "
+                "`emactl history` lists what was saved",
                 self._name,
                 error,
             )

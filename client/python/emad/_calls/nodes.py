@@ -155,7 +155,8 @@ def _open_common(clients: Sequence[Connection], wish: Wish, timeout: float | Non
                     raise
                 if time.monotonic() >= deadline:
                     raise EmadTimeoutError(
-                        f"timed out after {seconds:g} s waiting for a step that all nodes' daemons have: {error}"
+                        f"timed out after {seconds:g} s waiting for a step that all nodes' daemons have: {error}. "
+                        "Check that all nodes are training, or pass a longer timeout"
                     ) from error
                 # Training moved on, and some daemon freed this step before all of them had opened it. Next time, wait
                 # for a future step: twice as far ahead as training has advanced since the previous attempt.
@@ -261,7 +262,10 @@ def _check_together(clients: Sequence[Connection], views: Sequence[View]) -> Non
     launches: dict[str | None, Connection] = {}
     for client, view, mark in zip(clients, views, marks):
         if UNFINISHED in view.metadata:
-            raise RevokedError(f"{client.url} is still resharding '{view.model}': try again after its next update")
+            raise RevokedError(
+                f"{client.url} is still resharding '{view.model}' for a new set of nodes: try again after its next "
+                "update"
+            )
         if mark.get("id") != marks[0].get("id"):
             raise ManifestError(
                 f"{client.url} has a different run of '{view.model}' than {clients[0].url}: one of them started a new run without the "
@@ -285,7 +289,8 @@ def _warn_of_skipped_tensors(model: str, urls: Sequence[str], views: Sequence[Vi
     if len(set(steps)) > 1:
         warn(
             f"'{model}': {urls[steps.index(max(steps))]} has skipped tensors with NaN or infinite values at step "
-            f"{max(steps)}, so that step is averaged into only some of the EMA's shards"
+            f"{max(steps)}, so that step is averaged into only some of the EMA's shards. Check whether training has "
+            "diverged"
         )
 
 
@@ -329,7 +334,10 @@ class _Parts:
             _check_whole([box for _, _, box in held[tensor]], f"{urls}{missing}")
             self.boxes[tensor] = [(self.order.index(index), name, box) for index, name, box in held[tensor]]
         if missing and wish.tensors is None:  # the missing node may be the only one to hold some tensors
-            raise ManifestError(f"the EMA '{wish.model}' is not complete at {urls}{missing}")
+            raise ManifestError(
+                f"the EMA '{wish.model}' is not complete at {urls}{missing}. Pass the daemons of all nodes to "
+                "emad.Client([...])"
+            )
         self._elements = None if wish.module is None else _elements_of(wish.module, self.boxes)
 
     def witness(self, index: int) -> list[str]:
@@ -369,7 +377,8 @@ def _check_whole(boxes: Sequence[NodeBox], where: str) -> None:
     tensor, shape = boxes[0].tensor, boxes[0].shape
     if any(box.shape != shape for box in boxes):
         raise ManifestError(
-            f"the daemons disagree on the shape of tensor '{tensor}': {sorted({box.shape for box in boxes})} at {where}"
+            f"the daemons disagree on the shape of tensor '{tensor}': {sorted({box.shape for box in boxes})} at "
+            f"{where}. They seem to hold different models: pass only the daemons of one training job"
         )
     gap = gap_in(shape, tuple((box.offset, box.extent) for box in boxes))
     if gap is not None:

@@ -67,7 +67,7 @@ def report_cost(client: Connection, model: str, interval: int, factors: tuple[fl
         if any(";copy=*;" in profile["specification"] for profile in shown["profiles"] if profile["name"] in LENGTHS):
             warn(
                 f"'{model}': posthoc= cannot be used with a custom avg_fn, or with a schedule that only copies the "
-                "weights",
+                "weights: omit posthoc=, or use a schedule that averages",
                 UsageWarning,
             )
         size = sum(profile["image_bytes"] for profile in shown["profiles"] if profile["name"] in LENGTHS)

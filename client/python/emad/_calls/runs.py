@@ -28,7 +28,9 @@ def find_version(history: Mapping[str, Any], run: str, best: str | None) -> Stor
     row = rows[run]
     if best is None:
         if row["model"] is None:
-            raise NoVersionError(f"run {run} of '{model}' has no checkpoint that can be read")
+            raise NoVersionError(
+                f"run {run} of '{model}' has no checkpoint that can be read: choose another run from `emactl history`"
+            )
         return StoredVersion(row["model"], None)
     kept = {name: score for name, score in row["best"].items() if score and score["model"]}
     if best not in kept:

@@ -180,7 +180,8 @@ class HostMemory:
                 return None
             self._pinned = {}
             _log.warning(
-                "'%s': %s cannot pin shared memory, so each update makes an extra copy through pinned memory",
+                "'%s': %s cannot pin shared memory, so each update makes an extra copy through pinned memory. This "
+                "costs time, but does not change the EMA",
                 self._stages.model,
                 self._device.type,
             )

@@ -159,7 +159,7 @@ class Snapshots:
                 room = device_buffer if isinstance(device_buffer, int) else _room(need, free_bytes(device), is_fenced)
                 if room >= need:
                     self._parts.append(Gathered(device, sources, indices, layout, tensors))
-                    self.report += f"\n{device}: {need} bytes hold a copy of the weights"
+                    self.report += f"\n{device}: {need} bytes hold a copy of the weights on its way to the daemon"
                     if device_buffer == "auto" and need > _FULL_BYTES_MAX:
                         self.report += (
                             f"; passing optimizer= would save at least {need - _PASSING_BYTES} bytes, if only the "

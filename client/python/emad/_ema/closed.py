@@ -55,7 +55,8 @@ class LastVersion(NamedTuple):
                 if is_same or shown.get("provisional"):
                     if step < self.step or not is_same:
                         text = (
-                            f"the daemon has it only up to step {step} of {self.step}, so reads return older values"
+                            f"the daemon has its updates only up to step {step} of {self.step}, so reads return older "
+                            "values"
                             if is_same
                             else "another job has since loaded other values into it, so reads return that job's values"
                         )

@@ -161,12 +161,12 @@ class Engine:
         absent = (
             "the existing run has other tensors than this model"
             if session.has_name
-            else "not registered until the next update"
+            else "not registered with the daemon until the next update"
         )
         text = absent if session.trainer is None else session.trainer.report
         return (
             text
-            + ("; it is resumed only if the model's weights belong to it" if is_open else "")
+            + ("; the stored EMA is resumed only if the model's weights belong to its run" if is_open else "")
             + session.source.report()
         )
 

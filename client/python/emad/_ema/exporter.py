@@ -126,7 +126,10 @@ class Exporter:
         if runs.has_version(self._session, copy.state, score.step):
             self._give(score)
         else:
-            text = "this score of the loaded EMA will be saved with the next update"
+            text = (
+                "this score is not saved yet: it will be saved with the next update, when the daemon receives the "
+                "loaded EMA"
+            )
             warn(f"'{self._session.name}': {text}", MetricWarning)
 
     def _give(self, score: _Score) -> None:

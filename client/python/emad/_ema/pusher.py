@@ -98,7 +98,10 @@ class Pusher:
             text = f"is read at nearly every step, but updated only every {before} steps: pass every=1"
             self._teacher_warning.warn(f"'{session.name}' {text}", UsageWarning)
         if every.value < before:
-            text = "'%s': using every=%d instead of %d, because of this job's schedules, settings or frequent reads"
+            text = (
+                "'%s': using every=%d instead of %d (steps per EMA update), because this job's schedules, settings "
+                "or reads need more frequent updates"
+            )
             _log.warning(text, session.name, every.value, before)
         return every.value < before
 

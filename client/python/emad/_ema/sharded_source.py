@@ -148,7 +148,13 @@ class ShardedSource(WeightSource):
         if self._plan.is_whole_module and not self._plan.has_ranges:
             reshard(self.module)
             return completed_file(path, self._whole.all_places(self.module), tied_once)
-        warn_lacking({**self._lacking(), "why": "they are not averaged; ema.state_dict() has them"}, path)
+        warn_lacking(
+            {
+                **self._lacking(),
+                "why": "they are not averaged; ema.state_dict() in the training script includes them",
+            },
+            path,
+        )
         return contextlib.nullcontext(path)
 
     def state_of(self, read: Read, copy: Callable[[torch.Tensor], torch.Tensor]) -> OrderedDict[str, Any]:
@@ -262,7 +268,7 @@ class ShardedSource(WeightSource):
     def new_shadow(self, read: Read, device: torch.device | None, fence: Callable[[], None]) -> torch.nn.Module:
         if self.is_flat:
             raise TypeError(
-                f"'{self.name}' is sharded over {self._plan.world} ranks as flat parameters, so its EMA is not "
+                f"'{self.name}' is sharded over {self._plan.world} ranks as FSDP's flat parameters, so its EMA is not "
                 "available as a module: use average_parameters(model), or load the EMA into another model with "
                 "View.load_into(model)"
             )

@@ -116,7 +116,7 @@ class WriteCheck:
         if (written := next(filter(None, map(_Weights.written, weights)), None)) is not None:
             self._is_written = True
             text = (
-                "'%s': update() now blocks until the weights are copied, because '%s' changes before the next "
+                "'%s': update() now blocks until the weights are copied, because tensor '%s' changes before the next "
                 "optimizer step"
             )
             _log.warning(text, self._name, written)

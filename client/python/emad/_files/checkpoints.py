@@ -116,7 +116,8 @@ def _warn_other_emas(state: Mapping[str, Any], name: str) -> None:
     others = [key for key in others if isinstance(state[key], Mapping) and are_tensors(state[key])]
     if others:
         _log.warning(
-            "the EMA '%s' was loaded, and the checkpoint's other EMAs were left out: key= (--key) takes one of '%s'",
+            "the EMA '%s' was loaded, and the checkpoint's other EMAs were left out: key= (--key) takes one of '%s'; "
+            "pass it to load another EMA",
             name,
             "', '".join(others[:3]),
         )
@@ -416,7 +417,7 @@ def beside_weights(state: Mapping[str, Any], from_lightning: bool, key: str = ""
             left = ", ".join(f"'{prefix}*'" for prefix in list(found)[1:4])
             _log.warning(
                 "the EMA '%s*' was loaded, and the checkpoint's other EMAs were left out: %s: %sstrip= (--strip) "
-                "takes one of them",
+                "takes one of them, if you want another",
                 first,
                 left,
                 key,
@@ -614,7 +615,8 @@ def strip(tensors: dict[str, torch.Tensor], prefix: str) -> dict[str, torch.Tens
     found = {name[len(prefix) :]: tensor for name, tensor in tensors.items() if name.startswith(prefix)}
     if not found:
         raise ArgumentError(
-            f"none of the {len(tensors)} tensors begins with '{prefix}'; the first is '{next(iter(tensors), '')}'"
+            f"none of the {len(tensors)} tensors begins with '{prefix}'; the first is '{next(iter(tensors), '')}'. "
+            "Check the prefix passed as strip= (--strip)"
         )
     return found
 

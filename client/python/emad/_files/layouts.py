@@ -95,7 +95,10 @@ def named(state: Mapping[str, Any], prefix: str = "") -> Dict[str, torch.Tensor]
     firsts: Dict[str, str] = {}
     for full, name in canonical_names(own).items():
         if not isinstance(own[full], torch.Tensor):
-            raise ArgumentError(f"'{prefix}{full}' of the state is a {type(own[full]).__qualname__}; a tensor was expected")
+            raise ArgumentError(
+                f"'{prefix}{full}' of the state is a {type(own[full]).__qualname__}; a tensor was expected. Remove "
+                "that entry from the state_dict"
+            )
         if name in tensors:
             raise ManifestError(
                 f"'{prefix}{firsts[name]}' and '{prefix}{full}' of the state are both '{name}' once wrapper prefixes "
@@ -142,7 +145,8 @@ def _values_of(average: Loaded, name: str) -> Dict[str, float]:
             values[key] = float(value)
         elif key not in _COMMON_KEYS:
             raise ArgumentError(
-                f"the schedule key '{key}' cannot be exported to '{name}'; the supported keys are {', '.join(values)}"
+                f"the schedule key '{key}' cannot be exported to '{name}'; the supported keys are "
+                f"{', '.join(values)}. Pass a schedule= that uses only those"
             )
     return values
 
@@ -160,7 +164,10 @@ def _names_of(average: Loaded, module: Optional[torch.nn.Module]) -> Dict[str, s
     names = {canonical: name for name, canonical in _names_in(module).items()}
     for name in average.tensors:
         if name not in names:
-            raise ManifestError(f"tensor '{name}' of the EMA is not in the model passed as module=")
+            raise ManifestError(
+                f"tensor '{name}' of the EMA is not in the model passed as module=: pass the model that the EMA was "
+                "created from"
+            )
     return names
 
 
@@ -217,7 +224,10 @@ def _list_write(average: Loaded, module: Optional[torch.nn.Module]) -> List[torc
         order = _parameter_names(module)
         for name in order:
             if name not in average.tensors:
-                raise ManifestError(f"parameter '{name}' of the model passed as module= is not in the EMA")
+                raise ManifestError(
+                    f"parameter '{name}' of the model passed as module= is not in the EMA: pass the model that the "
+                    "EMA was created from"
+                )
     else:
         if not all(re.fullmatch(r"param\.\d+", name) for name in average.tensors):
             raise ArgumentError(
@@ -257,7 +267,10 @@ def _yolo_read(state: Mapping[str, Any], module: Optional[torch.nn.Module]) -> L
     average, updates = _yolo_parts(state)
     weights = average.state_dict() if isinstance(average, torch.nn.Module) else average
     if not isinstance(weights, Mapping):
-        raise ArgumentError("the checkpoint's 'ema' and 'model' are neither a module nor a state_dict")
+        raise ArgumentError(
+            "the checkpoint's 'ema' and 'model' are neither a module nor a state_dict, so it cannot be read as a "
+            "YOLO checkpoint: choose the entry with the weights with key= (--key)"
+        )
     count, calls = (None, None) if updates is None else counts_of(updates)
     return Loaded(named(weights), "yolo", count, schedule=_YOLO_SCHEDULE, calls=calls, assumed=_YOLO_SCHEDULE)
 
@@ -406,7 +419,7 @@ LAYOUTS = (
     ),
     Layout(
         "state-dict",
-        "a plain dict of names and tensors",
+        "a plain dict that maps names to tensors",
         are_tensors,
         lambda state, module: Loaded(named(state), "state-dict"),
         lambda average, module: _state_of(average, module),

@@ -85,7 +85,9 @@ def _dtype_of(name: str) -> Dtype:
     number = ctypes.c_uint()
     _library.check(_library.load().emad_dtype_parse(_library.text(name, "dtype"), ctypes.byref(number)))
     if number.value not in _OUTPUT_DTYPES:
-        raise ArgumentError(f"PyTorch's checkpoints are merged to f64, f32, f16 or bf16, not to {name}")
+        raise ArgumentError(
+            f"PyTorch's checkpoints are merged to f64, f32, f16 or bf16, not to {name}: choose one of those dtypes"
+        )
     return DTYPES[_OUTPUT_DTYPES[number.value]]
 
 
@@ -220,7 +222,7 @@ class Merge:
         ties = ((names[0], other) for names in self._names_by_place().values() for other in names[1:])
         warnings = [
             f"'{first}' and '{other}' share their memory in the newest file but not in all files, so both get the "
-            f"mean of '{first}'. To choose which part is averaged, pass key= (--key)"
+            f"mean of '{first}'. To choose which entry of the checkpoint is averaged, pass key= (--key)"
             for first, other in ties
             if any(one.tensors[first].blocks() != one.tensors[other].blocks() for one in self._checkpoints)
         ][:1]
@@ -229,8 +231,8 @@ class Merge:
         if name is not None:
             warnings.append(
                 f"'{name}' belongs to an EMA that emad saved. If you resume training from the result, that EMA starts "
-                "from the mean, but its count of updates and its other profiles may be reset. To keep them, average "
-                "only the model, with key= (--key)"
+                "from the mean, but its count of updates and any additional EMAs (profiles=) may be reset. To keep "
+                "them, average only the model, with key= (--key)"
             )
         if self._newest.is_deepspeed:
             warnings.append(
@@ -267,7 +269,8 @@ class Merge:
         if len(keys) > 1:
             listed = ", ".join(f"'{key}'" for key in keys[:8])
             raise ArgumentError(
-                f"'{self._newest.path}' has several sets of weights: key= (--key) takes one of {listed}"
+                f"'{self._newest.path}' has several sets of weights: key= (--key) takes one of {listed}; pass the one "
+                "to merge"
             )
         skipped = 0 if keys[0] in ("", TOP) else len(keys[0]) + 1
         return {name[skipped:] or name: name for name in self.selection.tensors}

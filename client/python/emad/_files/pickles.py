@@ -212,5 +212,6 @@ def read(path: Path, **options: Any) -> Content:
     except Exception as error:  # A damaged pickle can raise any exception.
         what = "a pickle" if is_plain_pickle(path) else "a file of torch.save"
         raise ArgumentError(
-            husks.unreadable_text(path, error) or f"'{path}' is not {what}, or damaged: {error}"
+            husks.unreadable_text(path, error)
+            or f"'{path}' is not {what}, or damaged: {error}. Check the path, or download or save the file again"
         ) from error

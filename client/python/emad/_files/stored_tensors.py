@@ -84,7 +84,9 @@ class InputFile:
         """Reads `count` bytes at each offset, and joins them. The first offset is the lowest, the last the highest."""
         end = offsets[-1] + count
         if end > self.size:
-            raise CorruptError(f"'{self.path}' is cut short: it has {self.size} bytes, not {end}")
+            raise CorruptError(
+                f"'{self.path}' is cut short: it has {self.size} bytes, not {end}. Download or save it again"
+            )
         with open(self.path, "rb", buffering=0) as file:
             if len(offsets) > 1:  # The bytes in between are needed soon, and one large read is faster on a disk.
                 os.posix_fadvise(file.fileno(), offsets[0], end - offsets[0], os.POSIX_FADV_WILLNEED)
@@ -283,7 +285,8 @@ def _parsing(path: Path) -> Iterator[None]:
         raise
     except Exception as error:  # A damaged pickle can raise any exception.
         raise CorruptError(
-            husks.unreadable_text(path, error) or f"'{path}' is cut short or damaged: {error}"
+            husks.unreadable_text(path, error)
+            or f"'{path}' is cut short or damaged: {error}. Download or save it again"
         ) from error
 
 
@@ -298,7 +301,10 @@ def _read_chunks(dtype: Dtype, shape: tuple[int, ...], chunks: list[tuple[InputF
             blocks.append(block)
     if sum(math.prod(block.shape) for block in blocks) != math.prod(shape):
         file, index, _ = chunks[0]
-        raise CorruptError(f"'{file.path.parent}' has only a part of '{index.fqn}': the checkpoint is incomplete")
+        raise CorruptError(
+            f"'{file.path.parent}' has only a part of '{index.fqn}': the checkpoint is incomplete. Copy or save it "
+            "again, with the files of all ranks"
+        )
     return blocks
 
 
@@ -309,8 +315,8 @@ def _read_distributed(path: Path) -> dict[str, Any]:
     """
     if not (path / ".metadata").exists():
         raise CorruptError(
-            f"'{path}' has no .metadata, so it is not a complete checkpoint of torch.distributed.checkpoint: "
-            "omit it or, if it has files of torch.save, pass the files"
+            f"'{path}' has no .metadata, so it is not a complete checkpoint of torch.distributed.checkpoint: omit "
+            "this directory. If it holds files written by torch.save, pass the files themselves"
         )
     with open(path / ".metadata", "rb") as pickled:
         metadata = _Unpickler(pickled, InputFile(path / ".metadata"), lambda *_: (0, 0)).load()
@@ -320,8 +326,9 @@ def _read_distributed(path: Path) -> dict[str, Any]:
         file = file_of(place.relative_path)
         if place.attributes.get("transform_descriptors") or file.path.suffix == ".safetensors":
             raise CorruptError(
-                f"'{path}' was saved with an extension or another format, which emad cannot read: "
-                "load it, and save it again with the default FileSystemWriter"
+                f"emad cannot read the distributed checkpoint '{path}', because it was saved in a non-default format, "
+                "such as compressed or as safetensors: load it in PyTorch, and save it again with the default "
+                "FileSystemWriter"
             )
         if place.offset + place.length > file.size:
             raise CorruptError(f"'{file.path}' is cut short")

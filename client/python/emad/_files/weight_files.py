@@ -45,7 +45,10 @@ def whole(path: Path) -> list[Path]:
             weight_map = json.loads(path.read_text())["weight_map"]
             parts = weight_map.values()
         except (OSError, ValueError, LookupError, TypeError, AttributeError) as error:
-            raise ArgumentError(f"'{path}' is not a valid index of a sharded checkpoint: {error!r}") from error
+            raise ArgumentError(
+                f"'{path}' is not a valid index of a sharded checkpoint: {error!r}. Download or save the checkpoint "
+                "again"
+            ) from error
         files = [path.parent / part for part in sorted(set(parts))]
     else:
         match = _PART.fullmatch(path.name)
@@ -57,7 +60,8 @@ def whole(path: Path) -> list[Path]:
     missing = [file.name for file in files if not file.exists()]
     if missing:
         raise ArgumentError(
-            f"'{path}' is part of a checkpoint of {len(files)} files, but these are missing: {', '.join(missing[:4])}"
+            f"'{path}' is part of a checkpoint of {len(files)} files, but these are missing: "
+            f"{', '.join(missing[:4])}. Download or copy them into the same directory"
         )
     if path.name.endswith(".json"):
         _check_index(path, weight_map, files)
@@ -118,7 +122,8 @@ def weights_in(folder: Path) -> list[Path]:
             f"torch.distributed.checkpoint.format_utils dcp_to_torch {folder} FILE'"
         )
     raise ArgumentError(
-        f"'{folder}' has neither {DIFFUSERS}.safetensors nor model.safetensors, nor .bin files of these names"
+        f"'{folder}' has neither {DIFFUSERS}.safetensors nor model.safetensors, nor .bin files of these names: pass "
+        "the path of the weights file itself"
     )
 
 
@@ -167,7 +172,8 @@ def _opened(path: Path) -> Iterator[Any]:
             yield file
     except SafetensorError as error:
         raise ArgumentError(
-            f"'{path}' is damaged, or has tensors that this version of safetensors does not read: {error}"
+            f"'{path}' is damaged, or has tensors that this version of safetensors does not read: {error}. Download "
+            "or save it again, or upgrade safetensors"
         ) from error
 
 
@@ -205,7 +211,10 @@ def write_safetensors(file: BinaryIO, tensors: Mapping[str, torch.Tensor], metad
     unknown = without_name(tensors)
     if unknown:
         name, kind = next(iter(unknown.items()))
-        raise ArgumentError(f"tensor '{name}' is {kind}, which safetensors files cannot store")
+        raise ArgumentError(
+            f"tensor '{name}' is {kind}, which safetensors files cannot store: convert it to another dtype, or leave "
+            "it out"
+        )
     # Write the widest dtypes first, so that every tensor is aligned.
     ordered = sorted(tensors.items(), key=lambda row: -row[1].element_size())
     rows = (

@@ -165,7 +165,7 @@ class Checkpoint:
         tensors = {name: one for name, one in inside.items() if isinstance(one, StoredTensor)}
         unsupported = {name: one for name, one in inside.items() if isinstance(one, Unsupported)}
         arrays = (name for name, one in inside.items() if type(one).__name__ in _NUMPY_ARRAYS)
-        unsupported.update(dict.fromkeys(arrays, Unsupported("an array of NumPy", False)))
+        unsupported.update(dict.fromkeys(arrays, Unsupported("a NumPy array", False)))
         if tensors or unsupported:
             is_state_dict = husks.is_module(value) or hasattr(value, "_metadata")
             yield Part(keys, tensors, unsupported, is_state_dict, training_depth)
@@ -205,8 +205,8 @@ class Checkpoint:
                 skipped.append(f"'{part.key}'")
         if skipped:
             selection.warnings.append(
-                f"not averaged, because the tensors do not look like weights: {_listed(skipped)}. "
-                "To average such a part, name it with key= (--key)"
+                f"not averaged, because the tensors do not look like weights: {_listed(skipped)}. To average such an "
+                "entry, name it with key= (--key)"
             )
         return chosen
 
@@ -263,7 +263,10 @@ class Checkpoint:
                     shown = part.key if f"{part.key}.".startswith(prefix) else prefix[:-1]
                     selection.counts[shown] = selection.counts.get(shown, 0) + 1
         if not selection.tensors and key:
-            raise ArgumentError(f"'{self.path}' has no tensors under '{key}'; it has {self.parts_text()}")
+            raise ArgumentError(
+                f"'{self.path}' has no tensors under '{key}'; it has {self.parts_text()}. Pass one of those as key= "
+                "(--key)"
+            )
         hidden = [f"'{path}'" for path in self._hidden_weights() if path.startswith(prefix)]
         if hidden:
             text = (

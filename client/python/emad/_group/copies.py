@@ -379,7 +379,10 @@ class Copies:
         """
         store, key = rendezvous.store(), _next(f"{self._key}/{topic}")
         if store is None:
-            raise Error("the process group has no store, so the ranks cannot agree on every=: pass a number")
+            raise Error(
+                "the process group has no store (such as a TCPStore), so the ranks cannot agree on how often to "
+                "update the EMA: pass a number as every="
+            )
         if self.is_first and self.elsewhere is None:
             store.set(key, str(mine))
             return mine
@@ -405,8 +408,8 @@ class Copies:
         store, seconds = rendezvous.store(), max(client.timeout, _NOTE_SECONDS_MIN)
         if store is None:
             raise Error(
-                "the process group has no store, so the ranks cannot share one EMA. Create it on rank 0 only, and read "
-                "it on other ranks with Client.view()"
+                "the process group has no store (such as a TCPStore), so the ranks cannot share one EMA. Create it "
+                "on rank 0 only, and read it on other ranks with Client.view()"
             )
         with warn_if_slow("the EMA", lambda: "rank 0, which must create or load it too"):
             note, writer = _await_note(client, store, f"{key}/{_counts.get(key, 0) + 1}", seconds, self._is_same_writer)

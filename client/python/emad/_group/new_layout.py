@@ -257,8 +257,8 @@ class _Carrier:
         try:
             if is_source and self._ranks[0].last_step != source.step:
                 raise Error(
-                    f"'{model}' has advanced to step {self._ranks[0].last_step} meanwhile: stop the earlier job, "
-                    "and start again"
+                    f"'{model}' has advanced to step {self._ranks[0].last_step} while this job was starting, so an "
+                    "earlier job is still updating it: stop the earlier job, and start again"
                 )
             self._ranks.append(_Rank(client, model, absent, rank=1, pieces={name: [] for name in held}, **options))
             # join_ballot() tells the daemon that it stores only one shard of the EMA. The daemon then keeps the
@@ -303,7 +303,9 @@ class _Carrier:
         enclosure = enclosure_of(None, metadata or None, name, facts.updates, facts.calls or None)
         result = trainer.push_average(source.step, values, enclosure, wait=rank == 1)
         if result.outcome not in ("accepted", "applied", "started"):
-            raise RefusedError(f"the profile '{profile}' could not be resharded ({result.outcome}): {result.refusal}")
+            raise RefusedError(
+                f"the EMA '{profile}' could not be resharded for this job's nodes ({result.outcome}): {result.refusal}"
+            )
 
     def close(self) -> None:
         for trainer in self._ranks:

@@ -354,7 +354,10 @@ class ShardPlaces:
         self._by_key = by_key(averaged)
         missing = [plan.boxes[name].tensor for name in plan.own if plan.boxes[name].tensor not in self._by_key]
         if missing:
-            raise ManifestError(f"tensor '{missing[0]}' is no longer in the model")
+            raise ManifestError(
+                f"tensor '{missing[0]}' is no longer in the model: create a new EMA with resume='adapt' after "
+                "changing the model"
+            )
         self.places: list[Place] = []
         self._members: dict[str, list[_Member]] = {}
         for name, part in plan.boxes.items():
@@ -541,7 +544,7 @@ def _all_tensors(every: list[_Told]) -> dict[str, tuple[tuple[int, ...], torch.d
             if found.setdefault(name, (shape, dtype, is_buffer))[:2] != (shape, dtype):
                 raise ManifestError(
                     f"tensor '{name}' is {dtype} {list(shape)} on rank {rank}, but {found[name][1]} "
-                    f"{list(found[name][0])} on another one"
+                    f"{list(found[name][0])} on another one: build the same model on all ranks"
                 )
     return found
 

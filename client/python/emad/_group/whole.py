@@ -132,7 +132,10 @@ def sources_of(plan: Plan, nodes: Mapping[int, Node], model: str) -> dict[int, A
         latest = max((average.step for average in group.values()), default=0)
         group = {number: average for number, average in group.items() if average.step == latest}
     if not group:
-        raise LostError(f"an earlier job was interrupted while it resharded '{model}' from daemons that are gone")
+        raise LostError(
+            f"an earlier job was interrupted while it resharded '{model}' for other nodes, and the daemons that held "
+            "the old shards are gone"
+        )
     marks = [average.mark for average in group.values()]
     count = max(mark.get("nodes", 1) for mark in marks)
     missing = sorted(set(range(count)) - {mark.get("node", 0) for mark in marks})

@@ -46,7 +46,10 @@ def surplus_error(name: str, unfilled: Iterable[str]) -> ManifestError:
     `unfilled` names the model's tensors that the state_dict lacks. The message mentions the first of them.
     """
     lacking = next((f", and the state lacks the model's '{one}'" for one in unfilled), "")
-    return ManifestError(f"the state has a tensor '{name}' that is not in the model{lacking}")
+    return ManifestError(
+        f"the state has a tensor '{name}' that is not in the model{lacking}. Check that the checkpoint comes from the "
+        "same architecture"
+    )
 
 
 def foreign_state(owner: str, expected: str, keys: Iterable[str]) -> StateError:
@@ -174,7 +177,10 @@ def loaded_by(
     except RuntimeError as error:
         raise StateError(str(error)) from None
     except KeyError as error:
-        raise StateError(f"the state lacks {error}, which the model needs to load it") from error
+        raise StateError(
+            f"the state lacks {error}, a key that the model's load_state_dict() needs: load a complete state_dict of "
+            "this model"
+        ) from error
     loaded = _tensors_of(copied)
     unexpected = [name for name in getattr(answer, "unexpected_keys", ()) if canonical_name(name) not in loaded]
     # `loaded` lacks the tensors that emad does not average. A hook may have added keys for them, which are no error.
@@ -191,8 +197,8 @@ def loaded_by(
             loaded[name] = unconverted[name]
         elif type(value) is type(own[name]) is torch.Tensor and not (gaps := value.isnan()).all():
             text = (
-                f"the model's load_state_dict() loads only a part of '{name}', so the rest of its EMA is taken from "
-                "the model"
+                f"the model's load_state_dict() loads only a part of '{name}', so the EMA of that tensor's other "
+                "elements starts from the model's current values"
             )
             warn(text, ResumeWarning)
             loaded[name] = torch.where(gaps, to_cpu(own[name], value.dtype), value)

@@ -52,8 +52,12 @@ class Masters:
             shape = place.table[place.key].shape
             if tensor.shape != shape:
                 raise ManifestError(
-                    f"'{name}' has shape {list(tensor.shape)} in weights, but {list(shape)} in the model"
+                    f"'{name}' has shape {list(tensor.shape)} in weights, but {list(shape)} in the model: each tensor "
+                    "in weights= must have the shape of its parameter"
                 )
             places.places[index] = place._replace(table=self._tensors, key=name)
         if unknown:
-            raise ManifestError(f"weights= has the key '{next(iter(unknown))}', which is not a tensor of the model")
+            raise ManifestError(
+                f"weights= has the key '{next(iter(unknown))}', which is not a tensor of the model: use the names "
+                "from model.named_parameters()"
+            )

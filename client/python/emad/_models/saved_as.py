@@ -60,7 +60,10 @@ def saved_as(module: torch.nn.Module, shapes: Mapping[str, Sequence[int]]) -> di
         except Exception as error:  # noqa: BLE001
             # A conversion may fail on meta tensors, and that must not stop training.
             _log.info(
-                "'emactl export --like' will match the tensors of %s by name only: %s", type(model).__name__, error
+                "'emactl export --like' will match the tensors of %s by name only, because emad could not work out "
+                "how save_pretrained() converts them: %s",
+                type(model).__name__,
+                error,
             )
             continue
         for path, rules in ((prefix, rules_of(recipes)), _of_base_model(prefix, model, recipes)):

@@ -40,7 +40,10 @@ def _native(name: str, tensor: Any) -> Any:
     if failure is None:
         return tensor  # describe() will reject this type with a helpful message.
     kind = f"{type(tensor).__module__}.{type(tensor).__qualname__}"
-    raise TypeError(f"tensor '{name}' is a {kind} that cannot be read on the CPU: {failure}") from failure
+    raise TypeError(
+        f"tensor '{name}' is a {kind} that cannot be read on the CPU: {failure}. Convert it to a NumPy array or a "
+        "torch.Tensor"
+    ) from failure
 
 
 def _from_array(tensor: Any) -> Any:

@@ -89,11 +89,24 @@ class Missed:
         total, skipped = self._total, self._skipped
         self._total, self._skipped = Counts(), 0
         if skipped:
-            _log.warning("'%s': %d of its updates were skipped because the daemon lagged", self.name, skipped)
+            _log.warning(
+                "'%s': %d of its updates were skipped because the daemon lagged behind training. Update less often, "
+                "or give the daemon more CPU",
+                self.name,
+                skipped,
+            )
         if total.partial:
-            _log.warning("'%s': %d of its updates skipped tensors that were not finite", self.name, total.partial)
+            _log.warning(
+                "'%s': %d of its updates skipped tensors that were not finite (NaN or infinity). Check whether "
+                "training has diverged",
+                self.name,
+                total.partial,
+            )
         if total.refused or total.lost:
-            text = "'%s': %d of its updates were not averaged (%d refused, %d lost)"
+            text = (
+                "'%s': %d of its updates were not averaged (%d refused, %d lost); the earlier warnings or the "
+                "daemon's log say why"
+            )
             _log.warning(text, self.name, total.refused + total.lost, total.refused, total.lost)
 
 
@@ -103,6 +116,7 @@ def warn_missed(shown: Mapping[str, Any]) -> None:
     if reached > step:
         warn(
             f"the last updates of '{shown['model']}' were not averaged: the EMA is at step {step}, and training "
-            f"reached step {reached} ({shown['refused']} refused, {shown['lost']} lost)",
+            f"reached step {reached} ({shown['refused']} refused, {shown['lost']} lost). See the training job's "
+            "warnings for the cause",
             DaemonWarning,
         )

@@ -40,12 +40,16 @@ def spread(tensors: Mapping[str, Any], lists: Mapping[str, list[Piece]]) -> dict
             found[name] = tensor
         elif boxes:
             if not isinstance(tensor, (list, tuple)) or len(tensor) != len(boxes):
-                raise ValueError(f"tensor '{name}' has {len(boxes)} pieces: pass a list with one tensor for each")
+                raise ValueError(
+                    f"tensor '{name}' has {len(boxes)} pieces (slices listed in pieces=): pass a list with one tensor "
+                    "for each"
+                )
             for index, part in enumerate(tensor):
                 key = box_name(name, index)
                 if key in tensors:
                     raise ValueError(
-                        f"cannot split tensor '{name}' into pieces: the name '{key}' is already used by another tensor"
+                        f"cannot split tensor '{name}' into pieces: the name '{key}' is already used by another "
+                        "tensor. Rename that tensor"
                     )
                 found[key] = part
     return found

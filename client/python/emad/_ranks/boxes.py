@@ -92,7 +92,8 @@ def boxes_of(tensor: Any) -> list[Box]:
     found = tuple(local_of(tensor).shape)
     if held != found:
         raise TypeError(
-            f"a DTensor with placements {tensor.placements} has the local shape {list(found)}; expected {list(held)}"
+            f"a DTensor with placements {tensor.placements} has the local shape {list(found)}; expected {list(held)}. "
+            "emad does not support this way of sharding"
         )
     return [
         Box(tuple(first for first, _, _ in box), tuple(count for _, count, _ in box), tuple(at for _, _, at in box))

@@ -123,7 +123,8 @@ def _placement_if_known(module: torch.nn.Module) -> Placement:
 def _with_parts(held: Held, parts: Sequence[Placed]) -> Held:
     if sum(math.prod(part.box.extent) for part in parts) != math.prod(held.shape):
         raise ManifestError(
-            f"tensor '{held.name}' has shape {list(held.shape)}, which does not match this rank's shard of the EMA"
+            f"tensor '{held.name}' has shape {list(held.shape)}, which does not match this rank's shard of the EMA: "
+            "create the EMA after sharding the model"
         )
     return held._replace(placed=parts)
 

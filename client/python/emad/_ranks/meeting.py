@@ -47,7 +47,7 @@ def _warn_waiting(who: str, whom: Callable[[], str]) -> None:
 
 def _named(whom: Callable[[], str]) -> str:
     """Calls `whom()` to name the missing ranks. Returns a generic text if the store does not answer in time."""
-    found = ["other ranks: nothing comes over the network to tell which ranks are missing"]
+    found = ["other ranks (the network does not respond, so emad cannot tell which ones)"]
 
     def ask() -> None:
         with contextlib.suppress(Exception):  # The process that hosts the store may have exited.

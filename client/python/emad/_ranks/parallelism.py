@@ -28,7 +28,7 @@ def contradiction(record: str, placement: Placement) -> str:
     saved = {name: [NodeBox(key, *map(tuple, numbers)) for key, *numbers in boxes] for name, boxes in rows}
     for name in filter(saved.__contains__, here):
         if {*map(_position, here[name])} != {*map(_position, saved[name])}:
-            return f"'{name}' is {_text(saved[name])} in the state, but {_text(here[name])} here"
+            return f"'{name}' is {_text(saved[name])} in the state, but {_text(here[name])} on this rank"
     for own, others, lacking in ((here, saved, "the state"), (saved, here, "this rank")):
         shapes = {box.tensor: box.shape for boxes in others.values() for box in boxes}
         # Compare positions and not names, because tied weights have two names.

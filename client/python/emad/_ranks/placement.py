@@ -60,7 +60,10 @@ def placement_of(module: Any) -> Placement:
     placement = {name: list(found.get(tensor.data_ptr(), ())) for name, tensor in tensors.items()}
     for name, tensor in tensors.items():
         if not tensor.is_contiguous() or sum(math.prod(part.box.extent) for part in placement[name]) != tensor.numel():
-            raise TypeError(f"the model's sharded_state_dict() does not cover all elements of '{name}'")
+            raise TypeError(
+                f"the model's sharded_state_dict() does not cover all elements of '{name}', so emad cannot tell where "
+                "this rank's shard belongs in the whole tensor"
+            )
     return placement
 
 

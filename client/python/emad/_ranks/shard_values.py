@@ -81,12 +81,12 @@ def load(
     unreadable = [canonical_name(one.name) for one in Places(unwrap(module)).left_out if is_unreadable(one.raw())]
     if strict and (surplus := unknown - keys - set(unreadable)):
         name = min(surplus)
-        raise ManifestError(f"tensor '{name}' is in the view, but not in the module; strict=False leaves it out")
+        raise ManifestError(f"tensor '{name}' is in the EMA, but not in the module; strict=False leaves it out")
     lacks = json.loads(metadata.get("emad.attributes") or "{}").get(LACKS, {})
     if strict and (absent := sorted(unknown & keys)):
         first = held.get(absent[0]) or held[by_key(held)[absent[0]][0][0]]
         more = f", nor are {len(absent) - 1} others" if absent[1:] else ""
-        text = f"tensor '{absent[0]}' is in the module, but not in the view{more}"
+        text = f"tensor '{absent[0]}' is in the module, but not in the EMA{more}"
         why = _why_dropped(absent[0], first, metadata) or lacks.get("why", "the EMA was made without these tensors")
         raise ManifestError(f"{text}: {why}. With strict=False the module keeps its own values for them")
     if strict and lacks:
@@ -103,9 +103,9 @@ def _why_dropped(name: str, held: Held, metadata: Mapping[str, str]) -> str:
     specification = ";".join(filter(None, (metadata.get("emad.schedule"), metadata.get("emad.rules"))))
     is_float = held.dtype.is_floating_point
     if action_for(specification, name, is_float=is_float) == "drop":
-        return f"a drop= rule of '{specification}' leaves them out"
+        return f"a drop= rule of the EMA's schedule '{specification}' leaves them out"
     is_dropped = bool(specification) and drops(specification, name, is_float=is_float, is_buffer=held.is_buffer)
-    return f"the schedule '{specification}' holds no buffers" if is_dropped else ""
+    return f"the EMA's schedule '{specification}' keeps no buffers" if is_dropped else ""
 
 
 def fill_sharded(module: torch.nn.Module, state: Mapping[str, Any], placement: Placement | None = None) -> None:
@@ -267,7 +267,8 @@ def value_of(held: Held, given: Any, box: Box) -> torch.Tensor:
     """Returns the values of the slice `box` from `given`, a state_dict tensor that may be a DTensor."""
     if tuple(given.shape) != held.shape:
         raise ManifestError(
-            f"tensor '{held.name}' has shape {list(given.shape)} in the state, but {list(held.shape)} here"
+            f"tensor '{held.name}' has shape {list(given.shape)} in the state, but {list(held.shape)} in the model: "
+            "load a checkpoint of the same architecture"
         )
     if held.placed:
         return box.in_own(given.contiguous())
@@ -276,4 +277,7 @@ def value_of(held: Held, given: Any, box: Box) -> torch.Tensor:
     for one in boxes_of(given):
         if (one.offset, one.extent) == (box.offset, box.extent):
             return one.in_own(local_of(given))
-    raise ManifestError(f"tensor '{held.name}' of the state is sharded differently than the model")
+    raise ManifestError(
+        f"tensor '{held.name}' of the state is sharded differently than the model: load the state with the "
+        "parallelism that saved it"
+    )

@@ -35,13 +35,13 @@ def warn_differences(model: str, parts: Sequence[Standing]) -> None:
     for part in parts:
         if any(abs(a - b) > _APART for a, b in zip(part.steps, oldest.steps)):
             warn(
-                f"'{model}': the shard at {part.node} is younger than the others: its daemon lost that shard, and has "
-                f"averaged only {part.updates} updates since"
+                f"'{model}': the shard at {part.node} covers fewer updates than the EMA's other shards: its daemon "
+                f"lost that shard, and has averaged only {part.updates} updates since"
             )
         if part.step < latest:
             warn(
                 f"'{model}': {part.node} has averaged step {part.step}, and others step {latest}, so this node's "
-                "shard of the EMA lags behind"
+                "shard of the EMA lags behind. Check that node's daemon with `emactl doctor`"
             )
         if part.refusal:
             warn(f"'{model}' at {part.node}: {part.refusal}")

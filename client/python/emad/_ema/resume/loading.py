@@ -96,7 +96,7 @@ def _flaw_in(session: Session, profiles: Mapping[str, Tensors]) -> str:
                 if box.shape != weight.shape:
                     return (
                         f"{text} has the shape {list(box.shape)}, but the model's tensor has the shape "
-                        f"{list(weight.shape)}"
+                        f"{list(weight.shape)}. Load a checkpoint of the same architecture"
                     )
                 is_placeholder = box.numel() != 1 and not any(box.stride())
                 must_be_finite = is_guarded and is_kept and not is_placeholder
@@ -129,8 +129,8 @@ def _seed_of(session: Session, state: State, profile: str, values: Tensors, is_c
         is_unplaced = source.placement and not state.placement
         if lacking and is_unplaced:
             raise StateError(
-                f"the state has no values for '{lacking[0]}', and does not record which of the model's layers it "
-                "covers: load it with the parallelism that saved it"
+                f"the loaded state has no values for '{lacking[0]}', and does not record which of the model's layers "
+                "it covers: load it with the parallelism that saved it"
             )
         requires_all = state.is_strict and session.options.resume != "adapt"
         if lacking and requires_all:
@@ -143,7 +143,10 @@ def _seed_of(session: Session, state: State, profile: str, values: Tensors, is_c
 
 def _check_placement(session: Session, state: State) -> None:
     if state.placement and (text := contradiction(state.placement, session.source.placement)):
-        raise StateError(f"the state was saved by another rank, or with another parallelism: {text}")
+        raise StateError(
+            f"the state was saved by another rank, or with another parallelism: {text}. Load each rank's own file, "
+            "with the parallelism that saved it"
+        )
 
 
 def _together(session: Session, work: Callable[[], T]) -> T:

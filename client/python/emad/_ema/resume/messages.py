@@ -19,14 +19,14 @@ READ = (
     f"belong to another job. {_WAYS_OUT}"
 )
 RAW = (
-    "This EMA was read before its first update, and returned the model's raw weights instead of the stored EMA, "
-    f"although this job may be resuming the stored run. {_WAYS_OUT}"
+    "This EMA was read before its first update, and returned the model's raw weights instead of the stored EMA. If "
+    f"this job resumes the stored run, those were the wrong values. {_WAYS_OUT}"
 )
 NOT_COMPARED = (
     "Another job is now training under this EMA's name, so emad cannot check whether the loaded weights belong to a "
-    "stored run"
+    "stored run. Wait for that job to end, or pass another name="
 )
-FLUSHED_ALONE = "Other processes do not see the loaded state yet. After a load, call flush() on all ranks"
+FLUSHED_ALONE = "Other processes do not see the loaded state yet. After load_state_dict(), call flush() on all ranks"
 OUT_OF_REACH = (
     "Rank 0 has loaded a state_dict that this rank cannot read, because they share no memory. Load the state on all "
     "ranks, or call flush() on rank 0"
@@ -36,18 +36,23 @@ OTHER_TENSORS = (
     "or resume='never' to start a new run"
 )
 _RERUN = (
-    "This process has trained an EMA with the same name= before. The new EMA continues it from step {}, whereas "
-    "the class that emad replaces would start anew. Pass resume='never' to start anew, or resume='must' to continue"
+    "This process has trained an EMA with the same name= before. The new EMA continues it from step {}, whereas an "
+    "in-process EMA would start anew. Pass resume='never' to start anew, or resume='must' to continue"
 )
 
 _NEW_RUN = {
     Reason.MISMATCH: "the model has other tensors than the existing run; resume='adapt' keeps the matching ones",
     Reason.INITIAL_WEIGHTS: "the model has the initial weights of the existing run",
     Reason.OTHER_WEIGHTS: "the weights do not match the existing run",
-    Reason.SIMILAR_WEIGHTS: "the weights only resemble the existing run, and match none of its steps exactly",
+    Reason.SIMILAR_WEIGHTS: "the weights only resemble the existing run, and do not equal its weights at any step",
     Reason.FRESH_OPTIMIZER: "the weights are from the middle of a stored run, but no optimizer state was loaded",
-    Reason.UNKNOWN_WEIGHTS: "the weights only resemble the existing run, which has no version up to this step",
-    Reason.UNTRACKED: "the weights do not resemble the existing run, which was imported or has no checksums",
+    Reason.UNKNOWN_WEIGHTS: (
+        "the weights only resemble the existing run, and that run has no saved EMA from this step or earlier"
+    ),
+    Reason.UNTRACKED: (
+        "the weights do not resemble the existing run (an exact comparison is impossible: the run was imported or "
+        "has no checksums)"
+    ),
 }
 
 
@@ -59,7 +64,10 @@ def of_read(facts: Facts, decision: Decision) -> str:
 def of_lacking(facts: Facts, decision: Decision, profiles: list[str]) -> str:
     is_kept = decision.action is not Action.START_NEW and not facts.replaces
     stored = "keep the daemon's latest values, or else " if is_kept else ""
-    return f"the loaded state lacks the profiles {profiles}, which {stored}start from the main EMA's values. {EXACT}"
+    return (
+        f"the loaded state lacks the profiles {profiles} (additional EMAs from profiles=), which {stored}start from "
+        f"the main EMA's values. {EXACT}"
+    )
 
 
 def of_loss(name: str, loss: str) -> str:
@@ -167,8 +175,8 @@ def report(name: str, facts: Facts, decision: Decision, cause: str, archived_run
             text += f". {previous()}"
         if reason is Reason.PROBABLY_OWN_STATE:
             text += (
-                ". The loaded state does not record its run, so emad assumes the current run, and keeps the scores "
-                "up to that step"
+                ". The loaded state does not record which run saved it, so emad assumes the current run, and keeps "
+                "that run's scores up to the loaded step"
             )
     elif reason is Reason.OTHER_STATE:
         text = f"The loaded EMA (step {updates}) comes from another run. {previous()}, with its scores"
@@ -177,7 +185,10 @@ def report(name: str, facts: Facts, decision: Decision, cause: str, archived_run
     if is_narrow and uses_loaded_values:
         # Add a note, but do not turn the message into a warning. Third-party EMA classes keep a 16-bit model's EMA in
         # 16 bits, so a state that they saved has lost no precision.
-        text += f"{'. ' if text else ''}The loaded values have 16 bits, so a float32 EMA has lost precision. {EXACT}"
+        text += (
+            f"{'. ' if text else ''}The loaded values have 16 bits, so they are less precise than the float32 EMA. "
+            f"{EXACT}"
+        )
     if _is_rerun(facts, decision):
         is_exact, text = False, _RERUN.format(updates)
     displaces_steps = goes_back or (reason is Reason.OTHER_STATE and facts.loaded is not None)
@@ -207,4 +218,4 @@ def _position(facts: Facts, decision: Decision) -> str:
     if step == decision.updates:
         return f"Resuming the EMA at step {step}"
     skipped = f", which skips updates until step {step}" if step > decision.updates else ""
-    return f"Resuming at step {decision.updates} with the nearest EMA, that of step {step}{skipped}"
+    return f"Resuming at step {decision.updates} with the nearest EMA that was saved, from step {step}{skipped}"

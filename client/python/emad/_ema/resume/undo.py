@@ -167,5 +167,8 @@ def _leave(client: Client, name: str, run: str, rank: int, leave: Callable[[], N
                 text = "'%s': The job has made no update, so the stored EMA is restored: the run is at step %d again"
                 _log.warning(text, name, step, extra={"reason": "undone"})
     except Error as error:
-        text = "'%s': The job has made no update, but the run stays archived: %s. %s restores it"
+        text = (
+            "'%s': The job has made no update, but the earlier run stays archived, because restoring it failed: %s. "
+            "%s restores it"
+        )
         _log.warning(text, name, error, rollback_command(name, note.run), extra={"reason": "not_undone"})

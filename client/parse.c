@@ -45,7 +45,9 @@ int emad_schedule_rhythm(const char *schedule, uint64_t *ret_every, uint64_t *re
 	if (code == 0)
 		code = schedule_parse(schedule, &parsed, &reason);
 	if (code == 0 && schedule_rhythm(&parsed, ret_every, ret_rest) != 0)
-		code = reason_set(&reason, STATUS_ELIMIT, "the update interval of the schedule '%.100s' is too long",
+		code = reason_set(&reason, STATUS_ELIMIT,
+				  "the update interval of the schedule '%.100s' is too long: choose a shorter "
+				  "interval",
 				  schedule);
 	return error_report(code, &reason);
 }

@@ -40,7 +40,8 @@ static int profiles_set(struct emad_client *client, const char *model, const cha
 	if (code)
 		return code;
 	if (profile_count < 1 || profile_count > PROFILE_COUNT_MAX || !profiles)
-		return reason_set(reason, STATUS_EARGUMENT, "got %u profiles, but only 1 to %d can be set at once",
+		return reason_set(reason, STATUS_EARGUMENT,
+				  "got %u EMA definitions (profiles), but only 1 to %d can be set at once",
 		                  profiles ? profile_count : 0, PROFILE_COUNT_MAX);
 	request.profiles.count = profile_count;
 	for (uint32_t i = 0; i < profile_count; i++) {

@@ -51,7 +51,9 @@ int attach_open(const char *path, int64_t deadline_ms, int *ret_connection, stru
 	strcpy(address.sun_path, path);
 	fd = socket(AF_UNIX, SOCK_SEQPACKET | SOCK_CLOEXEC | SOCK_NONBLOCK, 0);
 	if (fd < 0)
-		return reason_set(reason, -errno, "cannot create a socket for %s: %s", path, strerrordesc_np(errno));
+		return reason_set(reason, -errno,
+				  "cannot create a socket for %s: %s. Check the limit of open files (ulimit -n)",
+				  path, strerrordesc_np(errno));
 	for (;;) {
 		if (connect(fd, (const struct sockaddr *)&address, sizeof(address)) == 0)
 			break;
@@ -86,7 +88,9 @@ static int attach_poll(int connection, short events, int64_t deadline_ms, struct
 		if (count > 0)
 			return 0;
 		if (count < 0 && errno != EINTR)
-			return reason_set(reason, -errno, "cannot wait for the daemon: %s", strerrordesc_np(errno));
+			return reason_set(reason, -errno,
+					  "cannot wait for the daemon's answer: %s. Try again, or run 'emactl doctor'",
+					  strerrordesc_np(errno));
 		if (wait_left_ms(deadline_ms) == 0)
 			return reason_set(reason, STATUS_ETIMEOUT,
 			                  "the daemon did not answer in time: try again, or run 'emactl doctor'");
@@ -118,8 +122,9 @@ static int attach_send(int connection, const uint8_t *message, size_t message_by
 		case ENOTCONN:
 			return attach_gone(errno, reason);
 		}
-		return reason_set(reason, -errno, "cannot send %zu bytes to the daemon: %s", message_bytes,
-		                  strerrordesc_np(errno));
+		return reason_set(reason, -errno,
+				  "cannot send %zu bytes to the daemon: %s. Try again, or run 'emactl doctor'",
+				  message_bytes, strerrordesc_np(errno));
 	}
 	return 0;
 }
@@ -170,7 +175,9 @@ static int attach_receive(int connection, int64_t deadline_ms, struct attach_ans
 		if (errno == ECONNRESET)
 			return attach_gone(errno, reason);
 		if (errno != EINTR && errno != EAGAIN)
-			return reason_set(reason, -errno, "cannot read from the daemon: %s", strerrordesc_np(errno));
+			return reason_set(reason, -errno,
+					  "cannot read from the daemon: %s. Try again, or run 'emactl doctor'",
+					  strerrordesc_np(errno));
 	}
 	fd = attach_take_fd(&header);
 	if (count == 0 || (header.msg_flags & (MSG_TRUNC | MSG_CTRUNC))) {
@@ -180,8 +187,9 @@ static int attach_receive(int connection, int64_t deadline_ms, struct attach_ans
 			return attach_gone(0, reason);
 		if (header.msg_flags & MSG_CTRUNC)
 			return reason_set(reason, -EMFILE,
-			                  "the daemon's file descriptor could not be received: raise the limit of open files "
-			                  "(ulimit -n), or close views");
+			                  "the daemon's file descriptor could not be received: raise the limit of "
+			                  "open files (ulimit -n), or close the EMA versions that you opened with "
+			                  "view()");
 		return reason_set(reason, STATUS_EPROTOCOL,
 		                  "the daemon's answer is longer than %d bytes. Check the installation with 'emactl "
 		                  "doctor'",

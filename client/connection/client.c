@@ -103,7 +103,10 @@ static int client_create(int timeout_ms, struct emad_client **ret_client, struct
 	client->body_bytes_max = MESSAGE_BODY_BYTES_MAX;
 	while (client->id == 0)
 		if (getrandom(&client->id, sizeof(client->id), 0) != sizeof(client->id) && errno != EINTR)
-			return reason_set(reason, -errno, "cannot get random numbers: %s", strerrordesc_np(errno));
+			return reason_set(reason, -errno,
+					  "cannot get random numbers for the connection's id: %s. Check that the "
+					  "container allows getrandom()",
+					  strerrordesc_np(errno));
 	return 0;
 }
 
@@ -126,7 +129,8 @@ static int node_connect(struct emad_client *client, char *url, const struct emad
 	int code = url ? client_create(client->is_patient ? -1 : client->timeout_ms, node, reason) : -ENOMEM;
 
 	if (code == 0 && !url[0])
-		code = reason_set(reason, STATUS_EARGUMENT, "the list of daemons begins with a comma");
+		code = reason_set(reason, STATUS_EARGUMENT,
+				  "the list of daemons begins with a comma: write it as URL,URL");
 	if (code == 0)
 		code = daemon_connect(*node, url, options, reason);
 	free(url);

@@ -77,7 +77,7 @@ static int token_take(const char *option, char **ret_token, struct reason *reaso
 		free(text);
 		return reason_set(reason, STATUS_EARGUMENT,
 		                  "EMAD_TOKEN_FILE: its first line contains spaces: the file must hold only the "
-		                  "token, without the name and the class from the daemon's token file");
+		                  "token, without the other words of its line in the daemon's token file");
 	}
 	memmove(text, token, strlen(token) + 1);
 	*ret_token = text;
@@ -109,7 +109,8 @@ int credentials_init(struct credentials *credentials, const char *url, const str
 	if (code == 0)
 		code = file_take(options->tls_key, "EMAD_TLS_KEY", &credentials->key, reason);
 	if (code == 0 && !credentials->certificate != !credentials->key)
-		code = reason_set(reason, STATUS_EARGUMENT, "%s is set and %s is not: a certificate needs its key",
+		code = reason_set(reason, STATUS_EARGUMENT,
+				  "%s is set and %s is not: a certificate needs its key, so set both",
 		                  credentials->key ? "EMAD_TLS_KEY" : "EMAD_TLS_CERTIFICATE",
 		                  credentials->key ? "EMAD_TLS_CERTIFICATE" : "EMAD_TLS_KEY");
 	name = setting(options->tls_name, "EMAD_TLS_NAME");

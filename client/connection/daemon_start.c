@@ -316,7 +316,7 @@ static bool has_ended(int life)
 /* Reports the last line of the daemon's log, without the program's name. On a full disk the daemon could write none. */
 static int tell_end(const char *log, struct reason *reason)
 {
-	char line[1024], last[1024] = "it printed no error";
+	char line[1024], last[1024] = "the daemon printed no error";
 	struct statvfs room;
 	FILE *file;
 
@@ -376,7 +376,9 @@ static int daemon_ensure(const struct own_daemon *own, bool stays, struct start_
 			break;
 		/* A daemon that was just started is not given up before its process shows: only then does the next call find it. */
 		if (wait_left_ms(wait->deadline_ms) == 0 && (pid || life < 0)) {
-			code = reason_set(reason, STATUS_ETIMEOUT, "the daemon at %s is %s: its log is %s", own->socket_path,
+			code = reason_set(reason, STATUS_ETIMEOUT,
+					  "the daemon at %s is %s: try again in a moment; its log is %s",
+					  own->socket_path,
 			                  code ? "still writing its EMAs before it exits" : "still loading its EMAs from disk", log);
 			break;
 		}

@@ -34,7 +34,7 @@ static int link_process_check(struct reason *reason)
 		return 0;
 	return reason_set(reason, STATUS_EFORKED,
 	                  "process %d was forked from process %d, which has used emad: a child must call exec first "
-	                  "(in Python: multiprocessing's 'spawn' or 'forkserver')",
+	                  "(in Python: start it with multiprocessing's 'spawn' or 'forkserver')",
 	                  (int)here, (int)before);
 }
 

@@ -128,12 +128,13 @@ int exchange_fault(const struct link *link, int code, struct reason *reason)
 {
 	if (code == NNG_EPROTO)
 		return reason_set(reason, STATUS_EPROTOCOL,
-		                  "%s: the answer does not match the request. Check the installation with 'emactl "
-		                  "doctor'", link->address.url);
+		                  "%s: the daemon's answer does not match the request. Check the installation with "
+		                  "'emactl doctor'",
+		                  link->address.url);
 	if (link_code(code) == STATUS_ETIMEOUT)
 		return reason_set(reason, STATUS_ETIMEOUT,
 		                  "the daemon at %s is connected but did not answer in time: it may be stopped or "
-		                  "overloaded",
+		                  "overloaded. Try again, or run 'emactl doctor'",
 		                  link->address.url);
 	return link_fault(link, code, reason);
 }

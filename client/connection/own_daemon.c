@@ -355,7 +355,9 @@ static pid_t holder_find(const struct own_daemon *own, enum users_file_byte byte
 static int stay_note(const struct own_daemon *own, int fd, struct reason *reason)
 {
 	if (pwrite(fd, USERS_FILE_STAYS, strlen(USERS_FILE_STAYS), 0) <= 0)
-		return reason_set(reason, -EIO, "cannot tell the daemon to keep running, because writing %s failed: %s",
+		return reason_set(reason, -EIO,
+				  "cannot tell the daemon to keep running, because writing %s failed: %s. Check that "
+				  "its disk has free space",
 				  users_path(own).text, status_text(-errno));
 	return 0;
 }

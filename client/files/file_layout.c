@@ -78,7 +78,8 @@ static int header_prepare(struct file_layout *layout, const struct safetensors *
 	bytes = (bytes + IMAGE_PAGE_BYTES - 1) / IMAGE_PAGE_BYTES * IMAGE_PAGE_BYTES;
 	if (bytes - SAFETENSORS_SIZE_BYTES > SAFETENSORS_HEADER_BYTES_MAX)
 		code = reason_set(reason, STATUS_ELIMIT,
-		                  "the safetensors header is too large: %" PRIu64 " bytes%s%s, at most %d are allowed",
+		                  "the safetensors header is too large: %" PRIu64 " bytes%s%s, at most %d are "
+		                  "allowed. Write fewer tensors into one file",
 		                  bytes,
 		                  dtype == RUNS_AS_KEPT ? "" : " as ", dtype == RUNS_AS_KEPT ? "" : dtype_name(dtype),
 		                  SAFETENSORS_HEADER_BYTES_MAX);

@@ -135,7 +135,8 @@ int input_file_read(struct input_file *file, uint64_t offset, void *bytes, size_
 			code = file_errno(file, "read it", reason);
 		} else if (got == 0) {
 			code = reason_set(reason, STATUS_ECORRUPT,
-			                  "%s: the file was truncated at byte %" PRIu64 " while it was read",
+			                  "%s: the file was truncated at byte %" PRIu64 " while it was read: try "
+			                  "again when it is completely written",
 			                  input_file_name(file->path),
 			                  offset);
 		} else {
@@ -188,7 +189,8 @@ int input_file_header(struct input_file *file, struct safetensors **ret_contents
 
 	if (file->file_bytes < sizeof(first))
 		return reason_set(reason, STATUS_ECORRUPT,
-		                  "%s: it has only %" PRIu64 " bytes, which is too short for a safetensors file",
+		                  "%s: it has only %" PRIu64 " bytes, which is too short for a safetensors file: "
+		                  "download or save it again",
 		                  input_file_name(file->path), file->file_bytes);
 	code = input_file_read(file, 0, first, sizeof(first), reason);
 	if (code)

@@ -70,7 +70,7 @@ static int name_unknown(const char *given, const char *word, bool travels, struc
 	}
 	nearest = nearest_close(word, names);
 	return reason_set(reason, STATUS_EARGUMENT, "%s '%.*s'; %s%s%sall are %s",
-	                  travels ? "pushes cannot be sent as" : "EMAs cannot be read as", NAME_BYTES_MAX, given,
+	                  travels ? "weights cannot be sent as" : "EMAs cannot be read as", NAME_BYTES_MAX, given,
 	                  nearest ? "the nearest is '" : "", nearest ? nearest : "", nearest ? "', " : "", list);
 }
 

@@ -218,7 +218,7 @@ static int boxes_locate(const struct planner *planner, const struct group *group
 		if (!is_same_type || memcmp(shape, ret_shape, sizeof(shape)) != 0)
 			return reason_set(reason, STATUS_EMANIFEST,
 					  "%s has tensor '%.*s' with another dtype or shape than %s, so these shards "
-					  "cannot be joined",
+					  "cannot be joined: use the shards of one run",
 					  shard, sentence_name_bytes(entry->name), entry->name,
 					  planner->shards[group->pieces->shard].name);
 	}
@@ -303,7 +303,7 @@ static int tensor_add(struct planner *planner, const struct group *group, struct
 	if (code == -ENOENT)
 		code = reason_set(reason, STATUS_EMANIFEST,
 				  "a part of tensor '%.*s' is in none of the shards, so the whole model cannot be "
-				  "assembled",
+				  "assembled: include the daemons or state directories of all nodes",
 				  sentence_name_bytes(row->name), row->name);
 	if (code == -E2BIG)
 		code = reason_set(reason, STATUS_ELIMIT, "cannot join tensor '%.*s': too many of its shards overlap",

@@ -55,7 +55,9 @@ int shard_init(struct shard *shard, const char *name, const struct safetensors *
 
 	if (!is_node_valid || !is_index_valid)
 		return reason_set(reason, STATUS_ECORRUPT,
-				  "%s is damaged: its sharding metadata (emad.nodes) is invalid", name);
+				  "%s is damaged: its sharding metadata (emad.nodes) is invalid. Use another "
+				  "checkpoint",
+				  name);
 	shard->name = name;
 	shard->contents = contents;
 	shard->mark = (struct shard_mark){
@@ -110,10 +112,12 @@ int shards_mismatch(const struct shard *one, const struct shard *other, struct r
 {
 	if (one->mark.run != other->mark.run)
 		return reason_set(reason, STATUS_EMANIFEST,
-				  "%s has a shard of a different run than %s, so the two cannot be joined", other->name,
-				  one->name);
+				  "%s has a shard of a different run than %s, so the two cannot be joined: use the "
+				  "shards of one run",
+				  other->name, one->name);
 	return reason_set(reason, STATUS_EMANIFEST,
-			  "the shards in %s and %s cannot be joined: two jobs have continued this run separately",
+			  "the shards in %s and %s cannot be joined: two jobs have continued this run separately. "
+			  "Use the shards of one job",
 			  other->name, one->name);
 }
 
@@ -218,7 +222,8 @@ static void marks_warn(const struct shard *shards, uint32_t count, struct warnin
 			"This matters only if two jobs have resumed the same checkpoint");
 	if (first->node > 0)
 		warnings_add(warnings,
-			     "node 0 is missing, so its shard and the buffers are read from its replica, node %" PRIu32,
+			     "node 0 is missing, so its shard and the model's buffers are read from its replica, "
+			     "node %" PRIu32,
 			     first->node);
 	for (uint32_t i = 1; i < count; i++) {
 		is_uneven |= shards[i].mark.partial_step != first->partial_step;
@@ -227,8 +232,9 @@ static void marks_warn(const struct shard *shards, uint32_t count, struct warnin
 	}
 	if (is_uneven)
 		warnings_add(warnings,
-			     "node %" PRIu32 " has skipped tensors with NaN or infinite values at step %" PRIu64
-			     ", and other nodes have averaged their shards of that step",
+			     "node %" PRIu32 " has skipped tensors with NaN or infinite values at step %" PRIu64 ", "
+			     "and other nodes have averaged their shards of that step, so the shards of this EMA "
+			     "cover slightly different steps",
 			     latest->node, latest->partial_step);
 }
 
@@ -243,8 +249,9 @@ int shards_warn(const struct shard *shards, uint32_t count, shard_reader *read, 
 		code = steps_read(shards, i, read, context, &other, reason);
 		if (code == 0 && steps_differ(&first, &other)) {
 			warnings_add(warnings,
-				     "node %" PRIu32 " and node %" PRIu32 " have not averaged the same steps: one has "
-				     "skipped a step, or has lost its shard and started again",
+				     "node %" PRIu32 " and node %" PRIu32 " have not averaged the same steps: one "
+				     "has skipped a step, or has lost its shard and started again. Evaluate this EMA "
+				     "before you rely on it",
 				     shards->mark.node, shards[i].mark.node);
 			break;
 		}

@@ -104,7 +104,8 @@ static int values_await(struct background *background, struct background_push *b
 	if (is_good)
 		return 0;
 	return reason_set(reason, STATUS_EREFUSED,
-	                  "step %" PRIu64 " was skipped: the weights were changed before emad_fence had returned",
+	                  "step %" PRIu64 " was skipped: the weights were changed while emad was still copying them. "
+	                  "Wait for emad_fence() to return before changing them",
 	                  push->step);
 }
 
@@ -266,7 +267,7 @@ int background_begin(struct background *background, const struct background_push
 	code = failure_take(background, reason);
 	if (code == 0 && background->count == sizeof(background->pushes) / sizeof(background->pushes[0]))
 		code = reason_set(reason, STATUS_EBUSY,
-		                  "%u pushes are in progress: wait for one to finish before sending more weights",
+		                  "%u updates are in progress: wait for one to finish before sending more weights",
 		                  background->count);
 	if (code == 0)
 		push_add(background, push);
@@ -324,7 +325,7 @@ int background_await(struct background *background, int64_t deadline_ms, struct 
 	if (background->is_stalled && !stall_retry(background, deadline_ms))
 		code = reason_set(reason, STATUS_EBUSY, "%s", background->reason.text);
 	else if (!background_wait(background, false, deadline_ms))
-		code = reason_set(reason, STATUS_ETIMEOUT, "a push is still in progress: wait for it to finish");
+		code = reason_set(reason, STATUS_ETIMEOUT, "an update is still in progress: wait for it to finish");
 	pthread_mutex_unlock(&background->lock);
 	return code;
 }
@@ -348,10 +349,12 @@ static int wait_and_take(struct background *background, bool until_copied, bool 
 	pthread_mutex_lock(&background->lock);
 	if (!background_wait(background, until_copied, deadline_ms))
 		code = reason_set(reason, STATUS_ETIMEOUT,
-		                  until_copied ? "the values of step %" PRIu64 " are still being copied: do not change them yet"
+		                  until_copied ? "the weights of step %" PRIu64 " are still being copied: do not "
+						 "change them yet"
 		                               :
-		                               "the push of step %" PRIu64 " is still in progress: wait for it to "
-		                               "finish", background->pushes[0].push.step);
+		                               "the update of step %" PRIu64 " is still in progress: wait for it to "
+		                               "finish",
+		                               background->pushes[0].push.step);
 	else if (takes_failure)
 		code = failure_take(background, reason);
 	pthread_mutex_unlock(&background->lock);

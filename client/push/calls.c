@@ -58,7 +58,9 @@ int emad_weigh(struct emad_trainer *trainer, double weight)
 
 	if (code == 0 && (!(weight > 0) || !isfinite(weight)))
 		code = reason_set(&reason, STATUS_EARGUMENT,
-		                  "an update's weight must be a finite number above 0, not %g", weight);
+		                  "an update's weight (how much it counts in the EMA) must be a finite number above "
+		                  "0, not %g",
+		                  weight);
 	if (code == 0 && !trainer->enclosure)
 		code = enclosure_create(&nothing, &trainer->enclosure);
 	if (code == 0)

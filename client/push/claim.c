@@ -280,7 +280,7 @@ int claim_keep(struct registration *registration, int64_t deadline_ms, struct re
 
 	if (registration->claim == FENCED)
 		return reason_set(reason, STATUS_EFENCED,
-		                  "another trainer has taken over model '%s' rank %u, so this trainer (registration "
+		                  "another trainer has taken over model '%s' rank %u, so this trainer (number "
 		                  "%" PRIu64 ") can no longer update the EMA: give each job its own name",
 		                  registration->model, registration->rank, registration->epoch);
 	if (claim_stands(registration))

@@ -193,7 +193,7 @@ static void loss_note(struct emad_trainer *trainer, uint64_t accepted_step)
 			info_forgotten(&trainer->info, (newest->earlier_step - registration->last_step) / newest->earlier_gap);
 		info_report(&trainer->info,
 		            "; the daemon lost the updates after step %" PRIu64 ", up to step %" PRIu64 "; the next "
-		            "update's decay makes up for them",
+		            "update counts more to make up for them",
 		            registration->last_step, newest->earlier_step);
 	}
 	newest->has_earlier = registration->resumed;

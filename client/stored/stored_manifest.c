@@ -110,7 +110,8 @@ static int members_read(struct json_slice root, struct stored_manifest *manifest
 				tensors = json_slice_member(root, "tensors");
 
 	if (!lineage_read(json_slice_member(root, "branches"), &manifest->lineage))
-		return reason_set(reason, STATUS_ECORRUPT, "its manifest.json is damaged: 'branches' is invalid");
+		return reason_set(reason, STATUS_ECORRUPT,
+				  "the checkpoint's manifest.json is damaged (its 'branches' entry is invalid)");
 	manifest->is_closed = json_slice_is(json_slice_member(root, "closed"), "true");
 	manifest->ballot = integer_get(root, "ballot");
 	manifest->refused = integer_get(root, "refused");

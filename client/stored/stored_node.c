@@ -131,7 +131,7 @@ char *stored_checkpoint_file(const struct stored_checkpoint *checkpoint, uint32_
 
 static int manifest_read(struct stored_checkpoint *checkpoint, const char *path, struct reason *reason)
 {
-	struct reason inner = {"its manifest.json is too large"};
+	struct reason inner = {"the checkpoint is damaged: its manifest.json is too large"};
 	struct input_file file;
 	char *text = NULL;
 	int code = input_file_open(path, true, &file, reason);

@@ -103,7 +103,9 @@ int stored_report(const char *directory, const char *model, char **ret_json, str
 	int code = stored_run_open(&run, directory, model, reason);
 
 	if (code == 0 && !run.nodes->head)
-		code = reason_set(reason, STATUS_ENOVERSION, "%s has no checkpoint of '%s' yet",
+		code = reason_set(reason, STATUS_ENOVERSION,
+				  "%s has no checkpoint of '%s' yet: wait for the daemon to write one, or run "
+				  "'emactl checkpoint'",
 				  input_file_name(directory), model);
 	if (code == 0)
 		code = report_make(&run, ret_json);

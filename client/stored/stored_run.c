@@ -198,8 +198,10 @@ int stored_run_refuse(const struct stored_run *run, const char *cause, struct re
 					  node->damage_reason.text);
 	for (const struct stored_node *node = run->nodes; node < run->nodes + run->node_count; node++)
 		if (node->role == ROLE_UNRELATED && node->head)
-			return reason_set(reason, STATUS_EMANIFEST, "%s: %s; %s and %s hold different runs", directory,
-					  cause, input_file_name(node->path), input_file_name(run->nodes->path));
+			return reason_set(reason, STATUS_EMANIFEST,
+					  "%s: %s; %s and %s hold different runs: move the unwanted one away",
+					  directory, cause, input_file_name(node->path),
+					  input_file_name(run->nodes->path));
 	return reason_set(reason, STATUS_EMANIFEST,
 			  "%s: %s. Name the parent of all nodes' state directories, including those of nodes that have "
 			  "left the run",

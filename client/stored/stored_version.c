@@ -101,7 +101,7 @@ static int profile_find(const struct stored_checkpoint *checkpoint, const char *
 		}
 		(void)snprintf(names + used, sizeof(names) - used, "%s%s", i ? ", " : "", summary->files[i].profile);
 	}
-	return reason_set(reason, STATUS_ENOPROFILE, "%s has no profile '%s'; it has: %s",
+	return reason_set(reason, STATUS_ENOPROFILE, "%s has no EMA (profile) '%s'; it has: %s",
 			  input_file_name(checkpoint->path), profile, names);
 }
 
@@ -210,7 +210,8 @@ static int newest_search(struct search *search, struct warnings *warnings, struc
 	while (code == STATUS_ENOVERSION && (step = step_before(run, step)) != NO_STEP)
 		code = step_search(search, step, &later);
 	if (code == STATUS_ENOVERSION) {
-		reason_set(&later, 0, "the nodes have no step in common; at step %" PRIu64 ", %s", newest, cause.text);
+		reason_set(&later, 0, "the nodes have no saved step in common; at step %" PRIu64 ", %s", newest,
+			   cause.text);
 		return stored_run_refuse(run, later.text, reason);
 	}
 	if (code)
@@ -349,7 +350,9 @@ static int run_search(struct stored_run *run, const struct stored_request *reque
 	if (!lists)
 		return -ENOMEM;
 	if (!run->nodes->head) {
-		code = reason_set(reason, STATUS_ENOVERSION, "%s has no checkpoint of '%s' yet",
+		code = reason_set(reason, STATUS_ENOVERSION,
+				  "%s has no checkpoint of '%s' yet: wait for the daemon to write one, or run "
+				  "'emactl checkpoint'",
 				  input_file_name(run->directory), run->model);
 	} else if (!request->step) {
 		code = newest_search(&search, warnings, reason);

@@ -34,7 +34,9 @@ static int part_check(const struct part *part, const char *model, double *ret_ex
 
 	if (!part->schedule || !part->has_step)
 		return reason_set(reason, STATUS_EPROFILE,
-		                  "%s: its metadata has no schedule and step: use files that emad has written", name);
+		                  "%s: this is not an EMA snapshot, as its metadata has no schedule and step: use "
+		                  "files that emad has written",
+		                  name);
 	code = posthoc_exponent(part->schedule, ret_exponent, &inner);
 	if (code)
 		return reason_set(reason, code, "%s: %s", name, inner.text);
@@ -44,7 +46,7 @@ static int part_check(const struct part *part, const char *model, double *ret_ex
 		                  name);
 	if (model && (!part->model || strcmp(part->model, model) != 0))
 		return reason_set(reason, STATUS_EPROFILE,
-		                  "%s: this snapshot belongs to model '%.200s', not '%.200s'", name,
+		                  "%s: this snapshot belongs to model '%.200s', not '%.200s': omit it", name,
 		                  part->model ? part->model : "", model);
 	return 0;
 }
@@ -83,7 +85,7 @@ static int path_add(struct parts *parts, const char *path, const char *model, st
 	}
 	if (parts->count == before)
 		return reason_set(reason, -ENOENT,
-		                  "%s has no post-hoc snapshots%s%.200s: train with posthoc=1000, or with a profile "
+		                  "%s has no post-hoc snapshots%s%.200s: train with posthoc=1000, or with a schedule "
 		                  "such as power:std=0.1,snapshot=1000",
 		                  input_file_name(path), model ? " of model " : "", model ? model : "");
 	return 0;
@@ -122,7 +124,8 @@ static int parts_collect(struct parts *parts, const char *const *paths, size_t p
 	for (uint32_t i = 1; i < parts->count; i++) {
 		if (part_compare(&parts->items[i - 1], &parts->items[i]) == 0)
 			return reason_set(reason, STATUS_EARGUMENT,
-			                  "%s and %s both have std %g and step %" PRIu64 ": omit one",
+			                  "%s and %s both have std %g and step %" PRIu64 ", so they are the same "
+			                  "snapshot: omit one",
 			                  input_file_name(parts->items[i - 1].path), input_file_name(parts->items[i].path),
 			                  posthoc_std(parts->items[i].exponent), parts->items[i].step);
 	}
@@ -237,7 +240,8 @@ static int options_check(const char *const *paths, size_t path_count, const stru
 	}
 	if (!options || !(options->std >= POSTHOC_STD_MIN && options->std <= POSTHOC_STD_MAX))
 		return reason_set(reason, STATUS_EARGUMENT,
-		                  "the EMA length std is %g; it must be from %g to %.6g, for example 0.15",
+		                  "the EMA length (std, a fraction of the run) is %g; it must be from %g to %.6g, "
+		                  "for example 0.15",
 		                  options ? options->std : 0, POSTHOC_STD_MIN, POSTHOC_STD_MAX);
 	return sum_request_check(&request, reason);
 }

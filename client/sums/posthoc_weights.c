@@ -77,8 +77,9 @@ static int piece_compare(const void *left, const void *right)
 static int point_check(const struct posthoc_point *point, const char *what, struct reason *reason)
 {
 	if (!(point->exponent >= 0 && point->exponent <= POSTHOC_EXPONENT_MAX))
-		return reason_set(reason, STATUS_EARGUMENT, "%s has the exponent %g; it must be from 0 to %d", what,
-		                  point->exponent, POSTHOC_EXPONENT_MAX);
+		return reason_set(reason, STATUS_EARGUMENT,
+				  "%s has the exponent %g in its 'power' schedule; the exponent must be from 0 to %d",
+				  what, point->exponent, POSTHOC_EXPONENT_MAX);
 	if (point->step == 0)
 		return reason_set(reason, STATUS_EARGUMENT, "%s is from step 0, before any update; steps begin at 1",
 		                  what);
@@ -93,7 +94,8 @@ static int points_check(const struct posthoc_point *snapshots, uint32_t count, c
 	int code;
 
 	if (count == 0)
-		return reason_set(reason, STATUS_EARGUMENT, "there are no snapshots; at least 1 is needed");
+		return reason_set(reason, STATUS_EARGUMENT,
+				  "there are no snapshots; post-hoc EMA needs at least 1: train with posthoc=1000");
 	if (count > POSTHOC_COUNT_MAX)
 		return reason_set(reason, STATUS_ELIMIT,
 		                  "there are %u snapshots, at most %d can be combined: omit some", count,
@@ -440,7 +442,8 @@ int posthoc_exponent(const char *schedule, double *ret_exponent, struct reason *
 
 	if (!schedule_reduce(schedule, text))
 		return reason_set(reason, STATUS_ESCHEDULE,
-		                  "the snapshot's schedule is '%.100s', but post-hoc EMA needs the schedule 'power'",
+		                  "the snapshot's schedule is '%.100s', but post-hoc EMA needs the schedule 'power': "
+		                  "train with posthoc=1000 to get such snapshots",
 		                  schedule);
 	code = schedule_parse(text, &parsed, reason);
 	if (code)

@@ -80,8 +80,9 @@ static int search_init(struct tune_search *search, const struct emad_tune_option
 		return reason_set(reason, STATUS_EARGUMENT, "a search takes %d to %d trials, not %" PRIu32, TRIAL_COUNT_MIN, TRIAL_COUNT_MAX,
 		                  search->budget);
 	if (!(search->std_min >= POSTHOC_STD_MIN && search->std_min < search->std_max && search->std_max <= POSTHOC_STD_MAX))
-		return reason_set(reason, STATUS_EARGUMENT, "the range of lengths is %g to %g; it must be increasing, and within %g and "
-		                  "0.2886",
+		return reason_set(reason, STATUS_EARGUMENT,
+				  "the range of EMA lengths (std) is %g to %g; it must be increasing, and within %g "
+				  "and 0.2886",
 		                  search->std_min, search->std_max, POSTHOC_STD_MIN);
 	return 0;
 }
@@ -288,7 +289,9 @@ int emad_tune_tell(struct emad_tune *tune, double value)
 	int code = 0;
 
 	if (trial.std == 0)
-		return error_report(reason_set(&reason, STATUS_EARGUMENT, "there is no candidate: call emad_tune_ask first"), &reason);
+		return error_report(reason_set(&reason, STATUS_EARGUMENT,
+					       "there is no candidate EMA to evaluate yet: call emad_tune_ask first"),
+				    &reason);
 	tune->asked.std = 0;
 	candidates_remove(tune);
 	if (tune->is_unconfirmed) {
@@ -332,17 +335,23 @@ static void warnings_write(struct emad_tune *tune, const struct emad_trial *best
 	if (best->error <= POSTHOC_ERROR_NOTED && longer && longer->error > worst->error)
 		worst = longer;
 	if (!shorter)
-		reason_set(&tune->edge_warning, 0, "the best length, %g, is the shortest that was evaluated: a shorter EMA, or the raw "
-		           "weights, may be better. Widen the range, and check the metric's direction", best->std);
+		reason_set(&tune->edge_warning, 0,
+			   "the best EMA length, std=%g, is the shortest that was evaluated: a shorter EMA, or the "
+			   "raw weights, may be better. Widen the search range, and check whether the metric should "
+			   "be minimized or maximized",
+			   best->std);
 	else if (!longer)
-		reason_set(&tune->edge_warning, 0, "the best length, %g, is the longest that was evaluated: a longer EMA may be better "
-		           "(0.2886 is the mean of the whole run). Check the range, and the metric's direction", best->std);
+		reason_set(&tune->edge_warning, 0,
+			   "the best EMA length, std=%g, is the longest that was evaluated: a longer EMA may be "
+			   "better (up to std=0.2886, the mean of the whole run). Widen the search range, and check "
+			   "whether the metric should be minimized or maximized",
+			   best->std);
 	if (worst->error > POSTHOC_ERROR_NOTED)
 		reason_set(
 			&tune->snapshot_warning, 0,
-			"%zu snapshots are too few to reconstruct the length %g well (error %.1f %%), which is %s. "
-			"The score was measured on the reconstructed weights, and a true EMA may score differently. "
-			"Take snapshots more often in the next run",
+			"%zu snapshots are too few to reconstruct the EMA of length std=%g well (error %.1f %%). "
+			"That length is %s in this search, and an EMA trained with it may score differently. Take "
+			"snapshots more often in the next run",
 			tune->step_count, worst->std, 100 * worst->error, worst == best ? "the best" : "next to the best");
 }
 
@@ -405,6 +414,8 @@ int emad_tune_write(struct emad_tune *tune, const char *output)
 	struct emad_trial written;
 
 	if (!best)
-		return error_report(reason_set(&reason, STATUS_ENOVERSION, "no evaluation has succeeded, so there is no best length"), &reason);
+		return error_report(reason_set(&reason, STATUS_ENOVERSION,
+					       "no evaluation has succeeded, so there is no best EMA length: check "
+					       "that your evaluation runs and gives a finite number"), &reason);
 	return trial_make(tune, best->std, output, &written);
 }

@@ -21,7 +21,10 @@ int tune_journal_open(const char *path, bool restart, FILE **ret_journal, struct
 	if (!journal)
 		return reason_set(reason, -errno, "cannot open %s: %s", input_file_name(path), status_text(-errno));
 	if (filesystem_lock(fileno(journal), LOCK_EX | LOCK_NB) < 0 && errno == EWOULDBLOCK)
-		code = reason_set(reason, -EBUSY, "the same search is already running: another process has locked %s", input_file_name(path));
+		code = reason_set(reason, -EBUSY,
+				  "the same search is already running: another process has locked %s. Wait for that "
+				  "process, or stop it",
+				  input_file_name(path));
 	else if (restart && ftruncate(fileno(journal), 0) < 0)
 		code = reason_set(reason, -errno, "cannot truncate %s: %s", input_file_name(path), status_text(-errno));
 	if (code) {
@@ -57,14 +60,18 @@ int tune_journal_append(FILE *journal, double std, double value, struct reason *
 	number_format(std, std_text);
 	number_format(value, value_text);
 	if (fprintf(journal, "%s %s\n", std_text, value_text) < 0 || fflush(journal) != 0 || fdatasync(fileno(journal)) < 0)
-		return reason_set(reason, -errno, "cannot record the result of a trial: %s", status_text(-errno));
+		return reason_set(reason, -errno,
+				  "cannot record the result of a trial: %s. Check free disk space",
+				  status_text(-errno));
 	return 0;
 }
 
 int tune_journal_clear(FILE *journal, struct reason *reason)
 {
 	if (fflush(journal) != 0 || ftruncate(fileno(journal), 0) < 0)
-		return reason_set(reason, -errno, "cannot discard the results of earlier trials: %s",
+		return reason_set(reason, -errno,
+				  "cannot discard the results of earlier trials: %s. Check the permissions of the "
+				  "search's directory",
 				  status_text(-errno));
 	return 0;
 }

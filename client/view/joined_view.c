@@ -62,7 +62,7 @@ static int directory_open(struct joined_view *joined, const struct request *requ
 	if (code == 0 && stored->step < request->min_step)
 		code = reason_set(reason, STATUS_ENOVERSION,
 				  "the newest checkpoint of '%s' is at step %" PRIu64 ", but step %" PRIu64 " or "
-				  "later was requested",
+				  "later was requested: try again after a later checkpoint",
 				  model, stored->step, request->min_step);
 	if (code)
 		return code;

@@ -253,7 +253,8 @@ static int shards_select(const struct shard *shards, uint32_t count, uint32_t *c
 		return 0;
 	}
 	if (shards_choose(shards, count, shards, chosen, &cause) != 0)
-		return reason_set(reason, STATUS_EMANIFEST, "%s: name the daemons of all nodes", cause.text);
+		return reason_set(reason, STATUS_EMANIFEST, "%s: name the daemons of all nodes, as URL,URL",
+				  cause.text);
 	*ret_count = shards->mark.count;
 	return 0;
 }
@@ -293,7 +294,8 @@ static int leases_take(struct node_leases *leases, struct agreement *agreement, 
 		code = shard_read(agreement, i, &shards[count++], reason);
 	}
 	if (code == 0 && count == 0)
-		code = reason_set(reason, STATUS_ENOMODEL, "none of the daemons has '%.*s'",
+		code = reason_set(reason, STATUS_ENOMODEL,
+				  "none of the daemons has '%.*s': check the name with 'emactl list'",
 				  (int)agreement->request.model.count, agreement->request.model.bytes);
 	if (code == 0)
 		code = shards_select(shards, count, chosen, &chosen_count, reason);

@@ -72,7 +72,10 @@ static int lease_begin(struct emad_client *client, const struct client_message *
 
 	while (reading.lease == 0)
 		if (getrandom(&reading.lease, sizeof(reading.lease), 0) != sizeof(reading.lease) && errno != EINTR)
-			return reason_set(reason, -errno, "cannot get random numbers: %s", strerrordesc_np(errno));
+			return reason_set(reason, -errno,
+					  "cannot get random numbers for the connection's id: %s. Check that the "
+					  "container allows getrandom()",
+					  strerrordesc_np(errno));
 	request.operation = OP_LEASE;
 	request_set(&request, lease, reading.lease);
 	code = client_ask_with(client, &request, question->body, question->body_bytes, deadline_ms, &answer, reason);
@@ -262,7 +265,8 @@ static int file_move(const struct chunks *chunks, uint64_t index, int64_t deadli
 			at += (uint64_t)count;
 		else if (count == 0 || errno != EINTR)
 			return reason_set(reason, STATUS_EREVOKED,
-					  "the version's file cannot be read any more (%s): open the version again",
+					  "the file of this EMA version cannot be read any more (%s): open the "
+					  "version again",
 					  strerrordesc_np(count == 0 ? ENODATA : errno));
 	}
 	return 0;

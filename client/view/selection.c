@@ -69,7 +69,7 @@ static int text_unknown(const struct safetensors *tensors, const char *text, con
 {
 	const char *nearest = text_nearest(tensors, text);
 
-	return reason_set(reason, -ENOENT, "model '%s' has no tensor %s'%.*s' in this profile%s%.*s%s", model,
+	return reason_set(reason, -ENOENT, "model '%s' has no tensor %s'%.*s' in this EMA%s%.*s%s", model,
 	                  is_pattern(text) ? "that matches " : "", sentence_name_bytes(text), text,
 	                  nearest ? "; the nearest is '" : "", nearest ? sentence_name_bytes(nearest) : 0,
 	                  nearest ? nearest : "", nearest ? "'" : "");

@@ -63,7 +63,9 @@ static int view_map(struct emad_view *view, const struct reply *reply, struct re
 		                  "'emactl doctor'",
 		                  view->fd < 0 ? "a file descriptor" : "the EMA's location in shared memory");
 	if (fstat(view->fd, &facts) < 0)
-		return reason_set(reason, -errno, "cannot access the EMA's shared memory: %s", strerrordesc_np(errno));
+		return reason_set(reason, -errno,
+				  "cannot access the EMA's shared memory: %s. Run 'emactl doctor'",
+				  strerrordesc_np(errno));
 	slot_bytes = facts.st_size < 0 ? 0 : (uint64_t)facts.st_size;
 	if (reply->region_offset < LAYOUT_PAGE_BYTES || reply->region_offset % LAYOUT_PAGE_BYTES ||
 	    reply->region_offset > slot_bytes || reply->region_bytes > slot_bytes - reply->region_offset ||
@@ -115,8 +117,9 @@ static int facts_take(struct emad_view *view, const struct reply *reply, struct 
 	if (checksum != checksum_here || view->facts.version == 0 || profile_count > PROFILE_COUNT_MAX ||
 	    index >= profile_count)
 		return reason_set(reason, STATUS_ECORRUPT,
-		                  "the metadata of a version of model '%s' are damaged: checksum %016" PRIx64 " stored, %016" PRIx64
-		                  " computed, profile %" PRIu64 " of %u",
+		                  "the metadata of a version of model '%s' are damaged (checksum %016" PRIx64 " "
+		                  "stored, %016" PRIx64 " computed, EMA %" PRIu64 " of %u): try again after the next "
+		                  "update",
 		                  view->model, checksum, checksum_here, index, profile_count);
 	return 0;
 }

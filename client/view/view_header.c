@@ -34,8 +34,8 @@ int view_check(struct emad_view *view, struct reason *reason)
 	if (fence == view->fence)
 		return 0;
 	return reason_set(reason, STATUS_EREVOKED,
-	                  "the daemon has revoked version %" PRIu64 " of model '%s': discard what was read and open "
-	                  "a newer version",
+	                  "the daemon has reclaimed the memory of version %" PRIu64 " of model '%s' while you had it "
+	                  "open: discard what was read and open a newer version",
 	                  view->facts.version, view->model);
 }
 

@@ -142,7 +142,9 @@ static int view_named_entry(struct emad_view *view, const char *name, const stru
 	if (code)
 		return code;
 	*ret_entry = safetensors_find(view->tensors, name);
-	return *ret_entry ? 0 : reason_set(reason, -ENOENT, "model '%s' has no tensor '%s' in this profile", view->model, name);
+	return *ret_entry ? 0 : reason_set(reason, -ENOENT,
+					   "model '%s' has no tensor '%s' in this EMA",
+					   view->model, name);
 }
 
 int emad_view_find(struct emad_view *view, const char *name, struct emad_view_tensor *ret_tensor)
@@ -169,8 +171,8 @@ static int view_read(struct emad_view *view, const struct safetensors_entry *ent
 
 	if (view->served && served && served != view->served)
 		return reason_set(reason, STATUS_EARGUMENT,
-		                  "this view was opened as %s, and cannot be read as %s: open another view with that "
-		                  "dtype",
+		                  "this EMA version was opened as %s, and cannot be read as %s: open it again with "
+		                  "that dtype",
 		                  dtype_name(output_dtype_kept(view->served, DTYPE_F32)), dtype_name(output_dtype_kept(served, DTYPE_F32)));
 	if (__builtin_mul_overflow(count, dtype_bytes(dtype), &bytes) || bytes > buffer_bytes)
 		return reason_set(reason, STATUS_EARGUMENT,

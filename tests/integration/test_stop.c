@@ -255,7 +255,7 @@ static void loss_is_told(struct emad_trainer *trainer)
 	struct emad_trainer_info info;
 
 	ck_assert_int_eq(emad_flush(trainer, TIMEOUT_MS, NULL), EMAD_ENOMODEL);
-	ck_assert_ptr_nonnull(strstr(emad_error(), "since step 4 was pushed: the trainer has reconnected, and the EMA continues from step 2"));
+	ck_assert_ptr_nonnull(strstr(emad_error(), "since step 4 was sent: the trainer has reconnected, and the EMA continues from step 2"));
 	OK(emad_trainer_info(trainer, &info));
 	ck_assert_ptr_nonnull(strstr(info.report, "the daemon lost the updates after step 2, up to step 3;"));
 }

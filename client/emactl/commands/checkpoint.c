@@ -30,7 +30,9 @@ static void checkpoint_print(const struct emactl *emactl, const char *model, uin
 		output_answer(emactl, json_object());
 	} else if (!emactl->is_quiet && model) {
 		table_write_safe(stdout, model);
-		printf(unkeeps ? "'s checkpoint of step %" PRIu64 " is no longer marked" : " is on disk as of step %" PRIu64, step);
+		printf(unkeeps ? "'s checkpoint of step %" PRIu64 " is no longer marked to be kept"
+			       : " is on disk as of step %" PRIu64,
+		       step);
 		printf("%s\n", keeps ? ", and is marked to be kept" : "");
 	} else if (!emactl->is_quiet) {
 		printf("all models are on disk\n");

@@ -270,7 +270,7 @@ static void columns_explain(const struct emactl *emactl, const struct columns *c
 {
 	if (emactl->is_quiet)
 		return;
-	puts("\nACTION   copy: the EMA becomes the pushed value; lerp: they are blended; noop: the EMA stays\n"
+	puts("\nACTION   copy: the EMA becomes the model's weights; lerp: they are blended; noop: the EMA stays\n"
 	     "DECAY    the weight of the old EMA in that call\n"
 	     "HORIZON  the length of the EMA at this decay, in calls: 1/(1-decay)");
 	if (columns->has_kept)

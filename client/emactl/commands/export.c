@@ -98,7 +98,7 @@ static void export_report(const struct emactl *emactl, const struct wanted *want
 	if (info->overflow_count)
 		output_note(emactl,
 		            "warning: %" PRIu64 " values are too large for %s and became %s, the first of them in "
-		            "tensor '%s'",
+		            "tensor '%s'. Export with a wider --dtype",
 		            info->overflow_count, name ? name : "their dtype", dtype == EMAD_AS_F8_E4M3 ? "448" : "infinite",
 		            info->overflow_tensor);
 }
@@ -220,7 +220,7 @@ static void missed_ask(const struct emactl *emactl, struct emad_client *client, 
 	                "lost", &lost) == 0 && missed_step > step)
 		warnings_add(&wanted->warnings,
 		         "the run's last updates were not averaged: the EMA is at step %lld, and training reached "
-		         "step %lld (%lld refused, %lld lost)",
+		         "step %lld (%lld refused, %lld lost). The warnings in the training log say why",
 		         step, missed_step, refused, lost);
 	json_decref(shown);
 }
@@ -252,8 +252,9 @@ static int whole_check(const struct emactl *emactl, struct emad_client *client, 
 
 static int profiles_error(const struct emactl *emactl, const char *first, const char *second)
 {
-	return output_error(emactl, EMAD_EARGUMENT, "two profiles were given, '%s' and '%s': export takes one", first,
-	                    second);
+	return output_error(emactl, EMAD_EARGUMENT,
+			    "two EMAs (profiles) were given, '%s' and '%s': export takes one",
+			    first, second);
 }
 
 /* With --run or --best, finds the name under which the daemon serves that version. `version` must outlive `wanted`. */
@@ -273,8 +274,8 @@ static int stored_choose(const struct emactl *emactl, struct emad_client *client
 		wanted->profile = version->profile;
 	if (score && strcmp(wanted->profile, version->profile) != 0)
 		output_note(emactl,
-		            "warning: the best %s was scored by the profile %s, but you are exporting the profile %s "
-		            "of that step",
+		            "warning: the best %s was scored by the EMA named %s, but you are exporting the EMA "
+		            "named %s of that step. Name no profile to export the best one",
 		            score, version->profile, wanted->profile);
 	return 0;
 }
@@ -323,7 +324,8 @@ static int export_run(struct emactl *emactl)
 		                    "--from cannot be combined with --run or --part, which need a daemon");
 	if (strcmp(path, "-") == 0)
 		return output_error(emactl, EMAD_EARGUMENT,
-		                    "export writes its file atomically, so it cannot write to standard output");
+		                    "export writes its file atomically, so it cannot write to standard output: pass "
+		                    "-o a file name");
 	if (!emactl->values[EXPORT_LIKE])
 		status = torch_file_check(emactl, path);
 	if (!status)

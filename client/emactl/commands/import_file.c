@@ -287,8 +287,10 @@ static void profile_choose_text(const struct emactl *emactl, struct import *impo
 		snprintf(import->profile, sizeof(import->profile), "ema=yolo");
 	import->is_schedule_assumed = !wanted && (!schedule || safetensors_metadata_get(contents, "emad.schedule_assumed"));
 	if (import->is_schedule_assumed)
-		output_note(emactl, "%s does not record its schedule: assuming '%s'; --profile sets another", import->source.path,
-		            schedule ? schedule : "yolo");
+		output_note(emactl,
+			    "%s does not record its schedule: assuming '%s'; to continue the EMA with another decay "
+			    "schedule, pass --profile",
+			    import->source.path, schedule ? schedule : "yolo");
 }
 
 /* Takes a count from the command line, else from the file's metadata, else the fallback. */
@@ -303,7 +305,10 @@ static int count_choose(const struct emactl *emactl, const struct import *import
 	}
 	*ret_count = fallback;
 	if (!text && option == IMPORT_UPDATES)
-		output_note(emactl, "%s has no update count: a warm-up restarts unless you pass --updates", import->source.path);
+		output_note(emactl,
+			    "%s has no update count: the decay's warm-up restarts unless you pass --updates with the "
+			    "number of updates so far",
+			    import->source.path);
 	return text ? arguments_number(emactl, what, text, (const uint64_t[2]){0, UINT64_MAX - 1}, ret_count) : 0;
 }
 
@@ -331,8 +336,11 @@ static void beside_tell(const struct emactl *emactl, const struct import *import
 		return;
 	count = count_beside_weights(contents, &first);
 	if (count > 0)
-		output_note(emactl, "warning: names like '%s' (%u of %u) look like EMA weights, and all tensors were imported as one "
-		            "model: if they are, save the file without them, or without their weights", first, count, contents->entry_count);
+		output_note(emactl,
+			    "warning: names like '%s' (%u of %u) look like EMA weights, and all tensors were "
+			    "imported as one model: if the file has both raw and EMA weights, save only one of the "
+			    "two and import again",
+			    first, count, contents->entry_count);
 }
 
 /* Warns if the file seems to hold the average beside the weights: both would be taken for one model. */
@@ -440,7 +448,9 @@ static int tensors_choose(const struct emactl *emactl, struct import *import)
 		return 0;
 	if (contents->entry_count == 0)
 		return output_error(emactl, EMAD_EMANIFEST, "%s: the file holds no tensors", import->source.path);
-	return output_error(emactl, EMAD_EMANIFEST, "%s: none of its %u tensors begins with '%s'; the first is '%s'",
+	return output_error(emactl, EMAD_EMANIFEST,
+			    "%s: none of its %u tensors begins with '%s'; the first is '%s'. Check the prefix given "
+			    "to --strip",
 	                    import->source.path, contents->entry_count, import->prefix, contents->entries[0].name);
 }
 
@@ -522,7 +532,10 @@ static int own_metadata_check(const struct emactl *emactl, const struct import *
 		const struct safetensors_metadata *pair = &import->contents->metadata[i];
 
 		if (strncmp(pair->key, "emad.", 5) == 0 && !utf8_check(pair->value, strlen(pair->value)))
-			return output_error(emactl, EMAD_ECORRUPT, "%s: '%s' in its metadata holds a NUL character", import->source.path, pair->key);
+			return output_error(emactl, EMAD_ECORRUPT,
+					    "%s: '%s' in its metadata holds a NUL character, so the file is damaged: "
+					    "download or save it again",
+					    import->source.path, pair->key);
 	}
 	return 0;
 }

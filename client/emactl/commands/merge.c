@@ -50,7 +50,8 @@ static const char *inputs_word(const struct emactl *emactl)
 /* Adds a warning for each file of the newest directory that was not averaged. Returns those that the result lacks. */
 static json_t *warn_unmerged(const struct sum_report *report, json_t *warnings)
 {
-	static const char ADVICE[] = "If it has weights that you need, merge that file of each checkpoint separately";
+	static const char ADVICE[] = "If the file has weights that you need, merge that file of each checkpoint "
+				     "separately";
 	json_t *omitted = json_array(), *copied = json_array(), *path;
 	size_t index;
 
@@ -230,12 +231,14 @@ static int merge_with_shape(const struct emactl *emactl, const char *shape)
 		return output_error(emactl, EMAD_EARGUMENT, "merge needs the file to write: -o FILE (or --dry-run)");
 	if (output && strcmp(output, "-") == 0)
 		return output_error(emactl, EMAD_EARGUMENT,
-		                    "merge writes its file atomically, so it cannot write to standard output");
+		                    "merge writes its file atomically, so it cannot write to standard output: pass "
+		                    "-o a file name");
 	if (torch_merge_is((const char *const *)emactl->arguments, emactl->argument_count))
 		return torch_make(emactl, &options);
 	if (emactl->values[MERGE_KEY])
 		return output_error(emactl, EMAD_EARGUMENT,
-		                    "--key names a part of PyTorch's checkpoints; safetensors files are merged whole");
+		                    "--key names a part of PyTorch's checkpoints; safetensors files are merged "
+		                    "whole, so omit --key");
 	if (is_directory(emactl->arguments[0]) && options.dtype)
 		return output_error(emactl, EMAD_EARGUMENT, "a merged directory keeps the dtypes that its configuration names: omit --dtype");
 	status = is_directory(emactl->arguments[0]) ? 0 : torch_file_check(emactl, emactl->values[MERGE_DRY_RUN] ? NULL : output);

@@ -62,7 +62,7 @@ static void notes_print(const struct emactl *emactl, const struct emad_sum *sum)
 	if (sum->error > POSTHOC_ERROR_NOTED)
 		output_note(emactl,
 		            "these snapshots reconstruct this EMA poorly (error %s %%): in the next run, take more "
-		            "snapshots, or add a profile with another std",
+		            "snapshots, or record an additional EMA with another length (std)",
 		            format_real(100 * sum->error, ERROR_DIGITS).text);
 }
 
@@ -142,14 +142,16 @@ static int options_read(const struct emactl *emactl, struct emad_posthoc_options
 	int status;
 
 	if (!std)
-		return output_error(emactl, EMAD_EARGUMENT, "posthoc needs the EMA length: --std 0.15");
+		return output_error(emactl, EMAD_EARGUMENT,
+				    "posthoc needs the EMA length, as a fraction of the run: --std 0.15");
 	if (!number_parse(std, &options->std))
 		return output_error(emactl, EMAD_EARGUMENT, "--std takes a number such as 0.15, not '%s'%s", std, quantity_hint(std));
 	if (!emactl->values[POSTHOC_DRY_RUN] && (!output || !*output))
 		return output_error(emactl, EMAD_EARGUMENT, "posthoc needs the file to write: -o FILE (or --dry-run)");
 	if (output && strcmp(output, "-") == 0)
 		return output_error(emactl, EMAD_EARGUMENT,
-		                    "posthoc writes its file atomically, so it cannot write to standard output");
+		                    "posthoc writes its file atomically, so it cannot write to standard output: pass "
+		                    "-o a file name");
 	status = torch_file_check(emactl, output);
 	if (status)
 		return status;

@@ -62,7 +62,7 @@ static int profile_run(struct emactl *emactl)
 	}
 	if (!sets && emactl->argument_count > 3)
 		return output_error(emactl, EMAD_EARGUMENT,
-		                    "profile remove takes one profile at a time: unexpected argument '%s'",
+		                    "profile remove takes one EMA at a time: unexpected argument '%s'",
 		                    emactl->arguments[3]);
 	status = ask_connect(emactl, &client);
 	if (status)

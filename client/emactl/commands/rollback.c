@@ -251,16 +251,19 @@ static int history_print(const struct emactl *emactl, json_t *answer, bool is_br
 		                             COUNT_OF(SNAPSHOT_FACTS));
 	left_out_print(answer, "snapshots_left_out");
 	if (!code)
-		code = is_brief ? summary_print(emactl, "EMA snapshots of abandoned steps", abandoned)
-		                : rows_print(emactl, "EMA snapshots of abandoned steps", abandoned, ABANDONED_FACTS,
-		                             COUNT_OF(ABANDONED_FACTS));
+		code = is_brief ? summary_print(emactl,
+						"EMA snapshots of steps undone by a resume or rollback",
+						abandoned)
+		                : rows_print(emactl,
+					     "EMA snapshots of steps undone by a resume or rollback",
+					     abandoned, ABANDONED_FACTS, COUNT_OF(ABANDONED_FACTS));
 	if (!code)
 		code = rows_print(emactl, "changes", json_object_get(answer, "changes"), CHANGE_FACTS,
 		                  COUNT_OF(CHANGE_FACTS));
 	if (!code)
 		code = archived_print(emactl, json_object_get(answer, "archived"));
 	if (!directory && !json_is_null(json_object_get(answer, "run")) && !code)
-		printf("\nthe daemon has no directory for checkpoints\n");
+		printf("\nthe daemon has no directory for checkpoints, so its EMAs are only in memory\n");
 	return code ? output_error(emactl, code, "not enough memory to print the answer") : 0;
 }
 

@@ -99,7 +99,9 @@ static int start_run(struct emactl *emactl)
 	if (status)
 		return status;
 	if (system_daemon_admits())
-		output_note(emactl, "this host has a system daemon, which your programs prefer to the per-user one");
+		output_note(emactl,
+			    "this host has a system daemon, and your programs will use it instead of the per-user "
+			    "one unless you set EMAD_SOCKET");
 	if (emactl->values[START_FOREGROUND])
 		code = daemon_become(&own, wait_deadline(arguments_limit_ms(emactl)), &reason);
 	else

@@ -150,13 +150,15 @@ static int command_run(struct tune *tune, const struct candidate *candidate, con
 	tune->run_count++;
 	tune->run_us += result.elapsed_us;
 	if (result.signal)
-		evaluation_warn(&tune->evaluation, "%s: skipped, the command was killed by signal %d (%s)",
+		evaluation_warn(&tune->evaluation, "%s: skipped, your evaluation command was killed by signal %d (%s)",
 				candidate->title, result.signal, strsignal(result.signal));
 	else if (result.exit_status != 0)
-		evaluation_warn(&tune->evaluation, "%s: skipped, the command exited with status %d", candidate->title,
-				result.exit_status);
+		evaluation_warn(&tune->evaluation,
+				"%s: skipped, your evaluation command exited with status %d",
+				candidate->title, result.exit_status);
 	else if (!isfinite(metric->value))
-		evaluation_warn(&tune->evaluation, "%s: skipped, the command printed no finite value for %s",
+		evaluation_warn(&tune->evaluation,
+				"%s: skipped, your evaluation command printed no finite value for %s",
 		                candidate->title, metric->name);
 	else
 		*ret_value = metric->value;
@@ -288,7 +290,8 @@ static int own_run(struct tune *tune)
 		return 0;
 	if (!profile) {
 		output_note(tune->emactl,
-			    "The run's own EMA is not evaluated, because it is not among the snapshot files.");
+			    "The EMA that the run was trained with is not evaluated for comparison, because it is "
+			    "not among the snapshot files.");
 		return 0;
 	}
 	/* Commands may compute with {std}, so this EMA has one, too. */
@@ -376,7 +379,9 @@ static int range_read(const struct emactl *emactl, const char *text, struct emad
 	snprintf(first, sizeof(first), "%.*s", (int)bytes, text);
 	if (!text[bytes] || !number_parse(first, &options->std_min) || !number_parse(text + bytes + 1, &options->std_max) ||
 	    options->std_min <= 0 || options->std_max <= 0)
-		return output_error(emactl, EMAD_EARGUMENT, "--range takes two lengths, such as 0.02:0.2, not '%s'", text);
+		return output_error(emactl, EMAD_EARGUMENT,
+				    "--range takes two EMA lengths (std), such as 0.02:0.2, not '%s'",
+				    text);
 	return 0;
 }
 

@@ -176,7 +176,7 @@ static void verdict_print(const struct tune_report *report)
 	const struct emad_trial *best = report->info.best;
 
 	if (!*report->advice) {
-		printf("All trials have the same %s, %s, so no length is recommended.\n", report->score,
+		printf("All trials have the same %s, %s, so no EMA length is recommended.\n", report->score,
 		       format_real(best->value, DIGITS).text);
 		return;
 	}

@@ -356,7 +356,8 @@ static int version_evaluate(struct watch *watch, struct emad_view *view)
 						 : output_library_error(watch->emactl, code);
 	if (status || !profile)
 		return status ? status : version_drop(watch, facts.step,
-		                                      "the daemon replaced this version with a newer one");
+		                                      "the daemon replaced this version with a newer one before it "
+		                                      "could be read");
 	for (uint32_t i = 0; i < watch->versions.profile_count; i++) {
 		profile_choose(watch, i);
 		status = version_write(watch, source, paths[i], &info, &code);
@@ -365,7 +366,9 @@ static int version_evaluate(struct watch *watch, struct emad_view *view)
 				      : version_drop(watch, facts.step, watch->like ? status_text(code) : emad_error());
 		if (watch->emactl->values[WATCH_SCORE] && (info.step != facts.step || info.published_us != facts.published_us)) {
 			files_trim(watch, paths[i]);
-			version_drop(watch, facts.step, "training has repeated this step");
+			version_drop(watch, facts.step,
+				     "a resume or rollback of the training replaced this step's EMA while it was "
+				     "being read");
 			return version_wait_take(&watch->versions, facts.step, facts.published_us) ? 0 : -1;
 		}
 	}

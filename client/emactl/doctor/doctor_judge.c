@@ -325,7 +325,9 @@ static void judge_persistence(const struct doctor_facts *facts, struct doctor_fi
 static void judge_former(const struct doctor_facts *facts, struct doctor_findings *findings)
 {
 	if (facts->former_state_dir[0])
-		doctor_fix(doctor_find(findings, "former runs", DOCTOR_WARN, "the former state directory %s still has runs",
+		doctor_fix(doctor_find(findings, "former runs", DOCTOR_WARN,
+				       "the former state directory %s still has runs, but emad now stores runs "
+				       "elsewhere",
 		                       facts->former_state_dir),
 		           "EMAD_STATE_DIR=%.150s emactl list   # delete these runs, or move them to the new "
 		           "directory while no job runs",
@@ -340,7 +342,8 @@ static void judge_clock(const struct doctor_facts *facts, struct doctor_findings
 		finding = doctor_find(findings, "clock", DOCTOR_FAIL, "the clock is wrong: %" PRId64 " seconds since 1970",
 		               facts->wall_s);
 	} else if (!facts->is_clock_synchronised && facts->is_own && facts->place_count == 0) {
-		doctor_find(findings, "clock", DOCTOR_OK, "not synchronised, which only readers on other hosts would notice");
+		doctor_find(findings, "clock", DOCTOR_OK,
+			    "not synchronised; this only affects the update times that other hosts show");
 		return;
 	} else if (!facts->is_clock_synchronised) {
 		finding = doctor_find(findings, "clock", DOCTOR_WARN,

@@ -156,7 +156,7 @@ int explain_plot(const struct schedule *schedule, FILE *stream)
 	fprintf(stream, "The decay at each call that changes the EMA:\n\n");
 	decay_plot(schedule, stream);
 	fprintf(stream,
-	        "\nHow much each push contributes to the EMA after %s calls (newest at the left):\n\n",
+	        "\nHow much each update contributes to the EMA after %s calls (newest at the left):\n\n",
 	        grouped(WINDOW_CALLS).text);
 	for (int i = 0; i <= WINDOW_CALLS; i++)
 		age += i * weights[i];

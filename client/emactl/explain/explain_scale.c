@@ -175,7 +175,8 @@ int explain_scale(const struct emactl *emactl, const struct profile *profile, do
 	if (!code)
 		code = specification_format(&scaled, after);
 	if (code)
-		return output_error(emactl, code, "the scaled profile has more than the %d bytes that are allowed",
+		return output_error(emactl, code,
+				    "the scaled schedule's text has more than the %d bytes that are allowed",
 				    PROFILE_BYTES_MAX);
 	if (emactl->is_json)
 		return output_answer(emactl, scale_answer(profile, &scaled, factor, before, after));

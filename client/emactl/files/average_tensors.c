@@ -111,7 +111,9 @@ static int tensor_check(const struct average_tensor *tensor, const struct weight
 		                  "tensor '%.*s' has the shape %s in %s, but %s in the EMA: %s",
 		                  name_bytes, as->name, sentence_shape(as->extents, as->dimension_count).text, input_file_name(folder->path),
 		                  sentence_shape(from->extents, from->dimension_count).text,
-		                  weights_folder_advice(folder, "pass a directory that the trained model has saved"));
+		                  weights_folder_advice(folder,
+							"pass a directory written by the trained model's "
+							"save_pretrained"));
 	return 0;
 }
 

@@ -155,7 +155,8 @@ int foreign_file_end(struct foreign_file *file)
 		}
 	}
 	if (file->sentence[0] == '\0')
-		strcpy(file->sentence, "python3 was killed while it read the file");
+		strcpy(file->sentence,
+		       "python3 was killed while it read the file: check that the host has enough free memory");
 	return EMAD_ECORRUPT;
 }
 

@@ -112,9 +112,13 @@ int unpacker_read(struct unpacker *unpacker, void *bytes, size_t byte_count, str
 		}
 		result = ZSTD_decompressStream(unpacker->zstd, &out, &unpacker->in);
 		if (ZSTD_isError(result))
-			return reason_set(reason, STATUS_ECORRUPT, "its compressed bytes are damaged: %s", ZSTD_getErrorName(result));
+			return reason_set(reason, STATUS_ECORRUPT,
+					  "its compressed bytes are damaged (%s): copy or publish the file again",
+					  ZSTD_getErrorName(result));
 		if (out.pos < out.size && (result == 0 || (unpacker->in.size == 0 && out.pos == before)))
-			return reason_set(reason, STATUS_ECORRUPT, "its compressed bytes end too early");
+			return reason_set(reason, STATUS_ECORRUPT,
+					  "its compressed bytes end too early, so the file is damaged: copy or "
+					  "publish it again");
 	}
 	return 0;
 }

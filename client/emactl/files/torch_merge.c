@@ -99,7 +99,7 @@ int torch_merge_run(const struct torch_merge *request, struct file_progress *cop
 	code = sum_of(request, answer, ret_sum);
 	if (code) {
 		json_decref(answer);
-		return reason_set(reason, code, "cannot make the report: %s", status_text(code));
+		return reason_set(reason, code, "cannot print the merge's report: %s", status_text(code));
 	}
 	*ret_answer = answer;
 	return 0;

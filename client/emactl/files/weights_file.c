@@ -112,7 +112,8 @@ int weights_file_end(struct weights_file *file, const struct safetensors_metadat
 	if (need > file->room_bytes || file->room_bytes > SAFETENSORS_HEADER_BYTES_MAX)
 		return reason_set(reason, STATUS_ELIMIT,
 		                  "the safetensors header of %s is too large (%" PRIu64 " bytes, %" PRIu64 " "
-		                  "reserved; the limit is %d)",
+		                  "reserved; the limit is %d): the file has too many tensors, or their names are too "
+		                  "long",
 		                  file->name, need, file->room_bytes, SAFETENSORS_HEADER_BYTES_MAX);
 	code = safetensors_header_create(&contents, file->room_bytes, &header);
 	if (code)

@@ -92,7 +92,7 @@ static int parts_by_index(struct weights_folder *folder, const json_t *index, st
 		if (!code && (!name || !name_ends(name, SUFFIX) || strchr(name, '/')))
 			code = reason_set(reason, STATUS_ECORRUPT,
 			                  "%s/%s lists tensor '%.80s', but no safetensors file in that directory has "
-			                  "it",
+			                  "it: download or save the model again",
 			                  input_file_name(folder->path), folder->index, key);
 		if (!code)
 			names[used++] = name;

@@ -142,7 +142,8 @@ static int engine_tell(struct engine *engine, const struct version *newest, int6
 			code = pull(engine, 0, deadline_ms, reason);
 		if (code == -ENOENT)
 			reason_set(reason, code,
-			           "%s:%s%s answered 404: this SGLang cannot load deltas, so notify %s instead",
+			           "%s:%s%s answered 404: this SGLang cannot load weight differences (deltas), so "
+			           "notify %s instead",
 			           engine->url.host,
 			           engine->url.port, PATHS[ENGINE_PULLS], PATHS[ENGINE_FROM_DISK]);
 		engine->has_begun = !code;

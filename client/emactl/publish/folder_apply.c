@@ -85,7 +85,7 @@ static int difference_check(const struct weights_folder *folder, uint64_t number
 	if (strtoull(fact(folder, "version"), NULL, 10) != number || strtoull(fact(folder, "base_version"), NULL, 10) != number - 1)
 		return reason_set(reason, STATUS_ECORRUPT,
 		                  "the name of %s does not match its metadata (version '%.20s', based on version "
-		                  "'%.20s')",
+		                  "'%.20s'): restore the directory's original name, or publish again",
 		                  folder->path, fact(folder, "version"), fact(folder, "base_version"));
 	return 0;
 }
@@ -117,8 +117,10 @@ static int chain_open(struct apply *apply, uint64_t local, struct reason *reason
 		code = path ? weights_folder_open(path, &folder, reason) : -ENOMEM;
 		free(path);
 		if (code == -ENOENT && apply->count > 0)
-			reason_set(reason, code, "version %" PRIu64 " is built on version %" PRIu64 ", which is not in %s", number + 1, number,
-			           apply->published);
+			reason_set(reason, code,
+				   "version %" PRIu64 " is built on version %" PRIu64 ", which is not in %s: copy "
+				   "the missing version there, or publish into a new directory",
+				   number + 1, number, apply->published);
 		else if (code == -ENOENT && !is_local)
 			number_missing(apply->published, number, reason);
 		if (code)
@@ -191,7 +193,8 @@ static int layers_open(struct apply *apply, const char *name, uint32_t *ret_coun
 			continue;
 		if (!*expected)
 			return reason_set(reason, STATUS_ECORRUPT,
-			                  "%s has no checksum of tensor '%.80s', so that tensor cannot be verified",
+			                  "%s has no checksum of tensor '%.80s', so that tensor cannot be verified: "
+			                  "copy or publish this version again",
 			                  input->path, name);
 		*layer = (struct layer){.input = input, .offset = entry->offset, .end = entry->offset + entry->bytes};
 		layer->input->is_kept = true;
@@ -257,7 +260,7 @@ static int tensor_write(struct apply *apply, struct weights_file *file, struct w
 	if (!code && *expected && strcmp(expected, checksum) != 0)
 		code = reason_set(reason, STATUS_ECORRUPT,
 		                  "tensor '%.80s' of version %" PRIu64 " has the checksum %s, but %.40s is expected: "
-		                  "a file is damaged or has been changed",
+		                  "a file is damaged or has been changed. Copy or publish this version again",
 		                  entry->name, apply->info.version, checksum, expected);
 	weights_file_tensor(file, (struct safetensors_row){.name = entry->name, .dtype = safetensors_dtype_name(entry),
 	                                               .extents = entry->extents, .dimension_count = entry->dimension_count});
@@ -284,7 +287,8 @@ static int strangers_refuse(const struct apply *apply, struct reason *reason)
 				if (!entry_find(apply->base, contents->entries[k].name, &input, &checksum))
 					return reason_set(reason, STATUS_ECORRUPT,
 					                  "%s has a tensor '%.80s', which version %" PRIu64 " lacks, "
-					                  "so it cannot be applied",
+					                  "so it cannot be applied: the two versions are of "
+					                  "different models. Publish into a new directory",
 					                  folder->parts[p].path, contents->entries[k].name, apply->info.base);
 			}
 		}

@@ -124,7 +124,9 @@ int published_open(const char *path, struct published *ret_published, struct rea
 		code = published_errno(path, "create files", reason);
 	else if (filesystem_lock(published.lock, LOCK_EX | LOCK_NB) < 0)
 		code = errno == EWOULDBLOCK ? reason_set(reason, -EBUSY,
-		                                         "another emactl is already publishing into %s", path)
+		                                         "another emactl is already publishing into %s: stop it, or "
+		                                         "choose another directory",
+		                                         path)
 		                            : published_errno(path, "lock a file", reason);
 	else if (pread(published.lock, text, sizeof(text) - 1, 0) < 0)
 		code = published_errno(path, "read", reason);

@@ -38,7 +38,9 @@ static int row_choose(const struct emactl *emactl, const json_t *history, const 
 		found = row;
 	}
 	if (!found && id_matches(json_object_get(history, "run"), typed))
-		return output_error(emactl, EMAD_ENOVERSION, "%s is the current run of '%s', not an archived one", typed, model);
+		return output_error(emactl, EMAD_ENOVERSION,
+				    "%s is the current run of '%s', not an archived one: omit --run",
+				    typed, model);
 	if (!found)
 		return output_error(emactl, EMAD_ENOVERSION,
 		                    "'%s' has no archived run %s; 'emactl history %s' lists them", model, typed,
@@ -107,7 +109,10 @@ int archived_version_find(const struct emactl *emactl, struct emad_client *clien
 		status = output_error(emactl, EMAD_ENOVERSION, "run %s of '%s' has no version with a best %s; 'emactl history %s' lists its scores",
 		                      typed, model, score, shell_word(model).text);
 	} else {
-		status = output_error(emactl, EMAD_ENOVERSION, "run %s of '%s' has no checkpoint that can be read", typed, model);
+		status = output_error(emactl, EMAD_ENOVERSION,
+				      "run %s of '%s' has no checkpoint that can be read; 'emactl history' lists the "
+				      "other runs",
+				      typed, model);
 	}
 	json_decref(row);
 	return status;

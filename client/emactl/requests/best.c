@@ -34,7 +34,9 @@ int best_find(const struct emactl *emactl, struct emad_client *client, const cha
 		                      "'%s'",
 		                      model, name, fallback);
 	} else if (json_is_object(best)) {
-		status = output_error(emactl, EMAD_ENOVERSION, "the version of '%s' with the best %s is not on disk; 'emactl scores' has its step",
+		status = output_error(emactl, EMAD_ENOVERSION,
+				      "the version of '%s' with the best %s is not on disk; 'emactl scores' shows "
+				      "which step it was",
 		                      model, name);
 	} else {
 		status = output_error(emactl, EMAD_ENOVERSION,

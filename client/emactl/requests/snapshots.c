@@ -120,8 +120,10 @@ int snapshots_find(struct emactl *emactl, const char *from, bool are_files, stru
 		from = json_string_value(json_object_get(snapshots->show, "snapshot_dir"));
 		if (!from || !*from)
 			return output_error(emactl, EMAD_ENOVERSION,
-			                    "the daemon keeps no snapshots of %s: say where they are with --from DIR, or train with "
-			                    "posthoc=1000 or a profile such as power:std=0.1,snapshot=1000", snapshots->model);
+			                    "the daemon keeps no snapshots of %s: say where they are with --from "
+			                    "DIR, or train with posthoc=1000 or a schedule such as "
+			                    "power:std=0.1,snapshot=1000",
+			                    snapshots->model);
 	}
 	snapshots->paths = (const char *const *)snapshots->directories;
 	if (json_object_get(snapshots->show, "posthoc_dirs"))

@@ -85,7 +85,7 @@ static void totals_print(const struct comparison *comparison, uint64_t top)
 	printf("\n%" PRIu32 " tensors in both, %" PRIu32 " differ", comparison->compared_count,
 	       comparison->differing_count);
 	if (comparison->differing_count > top)
-		printf(" (the %" PRIu64 " most distant are shown)", top);
+		printf(" (the %" PRIu64 " that differ most are shown)", top);
 	if (comparison->only_a_count + comparison->only_b_count + comparison->reshaped_count > 0)
 		printf(", %" PRIu32 " only in the first, %" PRIu32 " only in the second, %" PRIu32 " of other shapes",
 		       comparison->only_a_count, comparison->only_b_count, comparison->reshaped_count);

@@ -47,7 +47,10 @@ static int text_check(const struct emactl *emactl, const char *text)
 	const size_t bytes = colon ? (size_t)(colon - text) : strlen(text);
 
 	if (colon && !colon[1])
-		return output_error(emactl, EMAD_EARGUMENT, "'%s': a profile is missing after the colon", text);
+		return output_error(emactl, EMAD_EARGUMENT,
+				    "'%s': the EMA's name is missing after the colon: write MODEL:PROFILE, or only "
+				    "MODEL",
+				    text);
 	if (bytes <= MODEL_NAME_BYTES_MAX)
 		return 0;
 	return output_error(emactl, EMAD_ENAME, "a model's name has at most %d bytes, '%.*s...' has %zu", MODEL_NAME_BYTES_MAX,

@@ -160,7 +160,9 @@ static int manifest_read(const char *directory, struct generation_summary *ret_s
 		return reason_set(reason, errno == ENOENT ? STATUS_ECORRUPT : -errno, "manifest.json: %s", strerror(errno));
 	/* Opening a pipe would block. */
 	if (!S_ISREG(facts.st_mode) || (uint64_t)facts.st_size > GENERATION_TEXT_BYTES_MAX)
-		return reason_set(reason, STATUS_ECORRUPT, "manifest.json is not a file, or has more than %" PRIu64 " bytes",
+		return reason_set(reason, STATUS_ECORRUPT,
+				  "the checkpoint is damaged: manifest.json is not a file, or has more than "
+				  "%" PRIu64 " bytes",
 		                  GENERATION_TEXT_BYTES_MAX);
 	file = fopen(path, "re");
 	if (!file)
@@ -218,7 +220,8 @@ static int file_compare(struct walk *walk, const struct finding *at, const struc
 	if (code == -ENOENT)
 		code = reason_set(reason, STATUS_ECORRUPT, "it is missing");
 	else if (file.source.fd >= 0 && file.source.file_bytes != summary->files[index].bytes)
-		code = reason_set(reason, STATUS_ECORRUPT, "the file has %" PRIu64 " bytes, the manifest says %" PRIu64,
+		code = reason_set(reason, STATUS_ECORRUPT,
+				  "the file is damaged: it has %" PRIu64 " bytes, the manifest says %" PRIu64,
 		                  file.source.file_bytes, summary->files[index].bytes);
 	if (!code || (code == STATUS_ECORRUPT && file.source.fd >= 0 &&
 	              file.source.file_bytes == summary->files[index].bytes)) {
@@ -230,7 +233,8 @@ static int file_compare(struct walk *walk, const struct finding *at, const struc
 			code = error, *reason = why, path_leave_out(reason, path);
 		else if (checksum != summary->files[index].checksum)
 			code = reason_set(reason, STATUS_ECORRUPT,
-			                  "its checksum is %016" PRIx64 ", but the manifest says %016" PRIx64,
+			                  "its checksum is %016" PRIx64 ", but the manifest says %016" PRIx64 ": the "
+			                  "file is damaged",
 			                  checksum, summary->files[index].checksum);
 	}
 	verification_finish(&file);
@@ -251,7 +255,8 @@ static void checkpoint_verify(struct walk *walk, const char *path, const struct 
 		at.name = summary.name;
 		if (name && generation_compare(name, &summary.name) != 0)
 			at.code = reason_set(&at.reason, STATUS_ECORRUPT,
-			                     "its manifest.json belongs to another checkpoint");
+			                     "its manifest.json belongs to another checkpoint: the directory was "
+			                     "renamed, or files were mixed up");
 	}
 	for (uint32_t i = 0; at.has_facts && i < summary.file_count; i++) {
 		struct reason reason = {""};

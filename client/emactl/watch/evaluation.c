@@ -120,7 +120,10 @@ static void keys_tell(const struct evaluation *evaluation, const struct metric *
 	size_t used;
 
 	printed_keys_find(output, NULL, &keys);
-	used = (size_t)snprintf(text, sizeof(text), "the command has printed no number for %s. Give --score one of its keys: ", metric->name);
+	used = (size_t)snprintf(text, sizeof(text),
+				"the command has printed no number for %s. Give --score one of the keys that it "
+				"printed: ",
+				metric->name);
 	for (unsigned i = 0; i < keys.count && used < sizeof(text); i++)
 		used += (size_t)snprintf(text + used, sizeof(text) - used, "%s%s", i > 0 ? ", " : "", keys.names[i]);
 	if (keys.has_more && used < sizeof(text))
@@ -209,5 +212,7 @@ int evaluation_run(struct evaluation *evaluation, const struct placeholder *plac
 	free(texts[0]);
 	free(texts[1]);
 	free(command);
-	return code ? output_error(evaluation->emactl, code, "the command cannot be started: %s", status_text(code)) : 0;
+	return code ? output_error(evaluation->emactl, code,
+				   "the --exec command cannot be started: %s",
+				   status_text(code)) : 0;
 }

@@ -101,11 +101,14 @@ static int profiles_take(struct version_wait *versions, const char *text)
 	versions->profile_count = 1;
 	if (strchr(at, ',') && !versions->takes_profiles)
 		return output_error(versions->emactl, EMAD_EARGUMENT,
-		                    "'%s' names several profiles, which only 'emactl watch --score' accepts", text);
+		                    "'%s' names several EMAs (profiles), which only 'emactl watch --score' accepts",
+		                    text);
 	while ((at = strchr(at, ','))) {
 		*at++ = '\0';
 		if (versions->profile_count == PROFILE_COUNT_MAX)
-			return output_error(versions->emactl, EMAD_EARGUMENT, "a model has at most %d profiles", PROFILE_COUNT_MAX);
+			return output_error(versions->emactl, EMAD_EARGUMENT,
+					    "a model has at most %d EMAs (profiles)",
+					    PROFILE_COUNT_MAX);
 		versions->profiles[versions->profile_count++] = at;
 	}
 	return 0;
@@ -242,7 +245,9 @@ static int absence_judge(struct version_wait *versions, int code)
 		versions->is_waiting_told = true;
 		return 0;
 	}
-	return output_error(versions->emactl, code, "model '%s' or its profile has been removed", versions->model);
+	return output_error(versions->emactl, code,
+			    "model '%s' or the requested EMA of it has been removed; 'emactl list' shows what remains",
+			    versions->model);
 }
 
 /* Whether a trainer has the model, or is expected back after a restart of the daemon. */

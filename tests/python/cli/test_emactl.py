@@ -158,7 +158,7 @@ def test_one_grammar_for_all_commands(run):
         (["show"], "show needs MODEL"),
         (["export"], "export needs MODEL [PROFILE]"),
         (["export", "m"], "-o FILE"),
-        (["export", "m:a", "b", "-o", "f"], "two profiles were given, 'a' and 'b'"),
+        (["export", "m:a", "b", "-o", "f"], "two EMAs (profiles) were given, 'a' and 'b'"),
         (["export", "m", "-o", "-"], "cannot write to standard output"),
         (["export", "m", "-o", "f", "--min-step", "-1"], "--min-step takes a whole number"),
         (["export", "m", "-o", "f", "--dtype", "bf15"], "'bf15'; the nearest is 'bf16', all are f64, "),
@@ -171,14 +171,14 @@ def test_one_grammar_for_all_commands(run):
         (["posthoc", "m", "--std", ".1", "-n", "--step", "0"], "--step takes a whole number from 1"),
         (["posthoc", "m", "n", "--std", ".1", "-n"], "'n'; to pass snapshot files, use --files"),
         (["posthoc", "f", "--files", "--from", "d", "--std", ".1", "-n"], "omit --from"),
-        (["posthoc", "f", "--files", "--std", ".3", "-n"], "std is 0.3; it must be from 0.001 to 0.288675"),
+        (["posthoc", "f", "--files", "--std", ".3", "-n"], "of the run) is 0.3; it must be from 0.001 to 0.288675"),
         (["merge"], "merge needs FILE..."),
         (["merge", "f"], "merge needs the file to write: -o FILE"),
         (["merge", "f", "-o", "-"], "cannot write to standard output"),
         (["merge", "f", "-n", "--shape", "cubic"], "'cubic' is not one of linear, minus-sqrt, uniform"),
         (["remove"], "remove needs MODEL"),
         (["get", "m"], "get needs MODEL[:PROFILE]|FILE TENSOR"),
-        (["get", "m:", "w"], "a profile is missing"),
+        (["get", "m:", "w"], "the EMA's name is missing"),
         (["get", "m", "w", "-o", "f"], "get writes a file only with --npy"),
         (["get", "m", "w", "--npy", "--stats"], "--stats or --npy"),
         (["diff", "m"], "diff needs MODEL[:PROFILE]|FILE MODEL[:PROFILE]|FILE"),
@@ -594,7 +594,8 @@ def test_export_warns_of_values_that_are_too_large(ask, daemon, run, tmp_path):
         result = ask("export", name, "-o", path, "-d", "f16")
         assert result.returncode == 0
         assert result.stderr == (
-            "warning: 2 values are too large for F16 and became infinite, the first of them in tensor 'net.large'\n"
+            "warning: 2 values are too large for F16 and became infinite, the first of them in tensor 'net.large'. "
+            "Export with a wider --dtype\n"
         )
         assert "2 values are too large for F8_E4M3 and became 448" in ask(
             "export", name, "-o", path, "-d", "f8_e4m3"

@@ -95,7 +95,7 @@ def test_profile_remove_stops_one(run, client, name, trainer):
         (["ste", "MODEL", "ema=yolo"], USAGE, "did you mean 'set'?"),
         (["frobnicate", "MODEL", "ema=yolo"], USAGE, "set and remove"),
         (["set", "MODEL"], USAGE, "profile needs set|remove MODEL SPEC"),
-        (["remove", "MODEL", "a", "b"], USAGE, "one profile at a time"),
+        (["remove", "MODEL", "a", "b"], USAGE, "one EMA at a time"),
         (["set", "MODEL", "ema=yoolo"], DATA, "yolo"),
         (["set", "MODEL", "ema=yolo;dropp=*"], DATA, "'drop'"),
         (["remove", "MODEL", "other"], NO_INPUT, "other"),

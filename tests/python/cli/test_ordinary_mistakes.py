@@ -69,7 +69,7 @@ def test_whatever_hands_out_a_best_version_names_its_profile(client, daemon, ema
     assert ": profile raw, " in run("export", name, *export).stdout
     other = run("export", name, "ema", *export)
     assert ": profile ema, " in other.stdout
-    assert "was scored by the profile raw" in other.stderr
+    assert "was scored by the EMA named raw" in other.stderr
     assert "accuracy=raw" in shown(emactl, daemon.url, "history", name)
     finish(client, name, resume="never")
     client.checkpoint(name)
@@ -101,7 +101,7 @@ def test_a_score_that_is_not_among_the_keys_fails_and_lists_them(client, run, na
     command = """echo '{"loss": 0.4, "accuracy": 0.9}'"""
     done = run("watch", name, "--until-step", "1", "--dir", tmp_path, "--score", "val_loss", *more, "--exec", command)
     assert done.returncode == (0 if "accuracy" in more else 1)
-    assert "no number for val_loss. Give --score one of its keys: loss, accuracy\n" in done.stderr
+    assert "no number for val_loss. Give --score one of the keys that it printed: loss, accuracy\n" in done.stderr
     assert list(client.scores(name)) == list(more[1:])
 
 
@@ -123,7 +123,7 @@ def test_tune_stops_at_the_first_output_without_its_key(run, tunable, tmp_path):
 def test_tune_recommends_nothing_if_all_trials_are_equal(client, run, tunable, tmp_path):
     arguments = ("tune", tunable, "--score", "loss", "--trials", "3", "--exec", "echo 0.5")
     done = run(*arguments, cwd=tmp_path)
-    assert "no length is recommended" in done.stdout
+    assert "no EMA length is recommended" in done.stdout
     assert not re.search(r"\*|next run|lowest", done.stdout)
     assert re.findall("warning: ([^:]*)", done.stderr) == ["all trials have the same value"]
     assert json.loads(run(*arguments, "--json", cwd=tmp_path).stdout)["advice"] == ""
@@ -137,7 +137,7 @@ def test_tune_recommends_nothing_if_all_trials_are_equal(client, run, tunable, t
 def test_the_error_in_a_warning_of_tune_is_that_of_the_row_that_it_names(run, tunable, tmp_path, best):
     command = f"test {{std}} = {best}; echo $?"
     done = run("tune", tunable, "--score", "loss", "--trials", "3", "--exec", command, cwd=tmp_path)
-    std, error, place = re.search(r"the length (\S+) well \(error (\S+) %\), which is ([a-z ]+)", done.stderr).groups()
+    std, error, place = re.search(r"std=(\S+) well \(error (\S+) %\)\. That length is (.+?) in ", done.stderr).groups()
     assert re.search(rf"^{std} +\S+ +{error} %", done.stdout, re.MULTILINE)
     assert (place == "the best") == (std == best)
 

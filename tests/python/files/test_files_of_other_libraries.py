@@ -151,7 +151,8 @@ def test_import_reads_what_the_package_reads(run, client, name, tmp_path):
     assert "pass --updates" in run("import", name, index, "--replace").stderr
     torch.save({"ema": average, "updates": 7}, tmp_path / "yolo.pt")  # YOLO's checkpoints tell no schedule
     said = run("import", name, tmp_path / "yolo.pt", "--replace").stderr
-    assert "'yolo:decay=0.9999,tau=2000'; --profile" in said and "pass --updates" not in said
+    assert "'yolo:decay=0.9999,tau=2000'; to continue" in said and "--profile" in said
+    assert "pass --updates" not in said
     assert "exists already; --replace" in run("import", name, parts[1], status=65).stderr
 
 

@@ -279,7 +279,7 @@ def test_an_adapter_gets_the_names_that_peft_saves(run, client, name, tmp_path):
             }
             assert found == expected
         result = run("export", name, "--like", tmp_path / "like", "-o", tmp_path / "never")
-        assert result.returncode == USAGE and "the adapters 'style' and 'q'" in result.stderr
+        assert result.returncode == USAGE and "PEFT adapters 'style' and 'q'" in result.stderr
 
 
 def test_the_default_adapter_needs_no_folder_of_its_name(run, client, name, tmp_path):

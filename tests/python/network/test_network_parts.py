@@ -151,9 +151,9 @@ def test_a_view_has_the_tensors_that_were_named(client, tensors, expected):
 @pytest.mark.parametrize(
     "tensors, sentence",
     [
-        ("haed.weight", "model 'net' has no tensor 'haed.weight' in this profile; the nearest is 'head.weight'"),
-        (["head.*", "bdy.*"], "model 'net' has no tensor that matches 'bdy.*' in this profile; the nearest is 'body."),
-        ("*.wieght", "model 'net' has no tensor that matches '*.wieght' in this profile; the nearest is 'head.weight'"),
+        ("haed.weight", "model 'net' has no tensor 'haed.weight' in this EMA; the nearest is 'head.weight'"),
+        (["head.*", "bdy.*"], "model 'net' has no tensor that matches 'bdy.*' in this EMA; the nearest is 'body."),
+        ("*.wieght", "model 'net' has no tensor that matches '*.wieght' in this EMA; the nearest is 'head.weight'"),
     ],
 )
 def test_names_that_mean_nothing_are_told_the_nearest(client, tensors, sentence):
@@ -354,7 +354,7 @@ def test_emactl_get_fetches_one_tensor(daemon, proxy, emactl):
     assert byte_count < 4000 + 20000
     done, _ = get("net", "haed.bias")
     assert done.returncode != 0
-    assert b"no tensor 'haed.bias' in this profile; the nearest is 'head.bias'" in done.stderr
+    assert b"no tensor 'haed.bias' in this EMA; the nearest is 'head.bias'" in done.stderr
 
 
 def test_of_a_module_that_is_spread_its_own_part_travels(client, proxy, one_process):

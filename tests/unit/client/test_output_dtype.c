@@ -81,7 +81,7 @@ START_TEST(snapshots_travel_as_nothing_shorter_than_sixteen_bits)
 	ck_assert_int_eq(output_dtype_parse_wire("f64", &dtype, &reason), STATUS_EARGUMENT);
 	ck_assert_int_eq(output_dtype_parse_wire("f8_e5m2", &dtype, &reason), STATUS_EARGUMENT);
 	ck_assert_int_eq(dtype, DTYPE_F32);
-	ck_assert_str_eq(reason.text, "pushes cannot be sent as 'f8_e5m2'; all are f32, float32, "
+	ck_assert_str_eq(reason.text, "weights cannot be sent as 'f8_e5m2'; all are f32, float32, "
 	                              "float, f16, float16, half, bf16, bfloat16");
 }
 END_TEST

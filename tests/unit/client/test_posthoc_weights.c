@@ -388,7 +388,7 @@ static const struct {
 	{1, {{5, 10}}, {5, 0}, STATUS_EARGUMENT, "the requested EMA is from step 0"},
 	{1, {{5, 0}}, {5, 10}, STATUS_EARGUMENT, "snapshot 1 is from step 0"},
 	{2, {{5, 10}, {-1, 10}}, {5, 10}, STATUS_EARGUMENT,
-	 "snapshot 2 has the exponent -1; it must be from 0 to 1000000"},
+	 "snapshot 2 has the exponent -1 in its 'power' schedule; the exponent must be from 0 to 1000000"},
 	{1, {{5, 10}}, {1e6 + 1, 10}, STATUS_EARGUMENT, "from 0 to 1000000"},
 	{1, {{5, 10}}, {(double)NAN, 10}, STATUS_EARGUMENT, "the requested EMA has the exponent"},
 	{2, {{5, 10}, {6, 20}}, {5, 9}, STATUS_EARGUMENT, "step 9 was requested, but the oldest snapshot is of step 10"},

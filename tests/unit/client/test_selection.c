@@ -82,11 +82,11 @@ START_TEST(what_means_none_is_told_the_nearest)
 	static const struct {
 		const char *text, *sentence;
 	} CASES[] = {
-		{"head.wieght", "model 'net' has no tensor 'head.wieght' in this profile; the nearest is 'head.weight'"},
-		{"", "model 'net' has no tensor '' in this profile; the nearest is 'w0'"},
-		{"bady.*", "model 'net' has no tensor that matches 'bady.*' in this profile; the nearest is 'body.weight'"},
-		{"*.baas", "model 'net' has no tensor that matches '*.baas' in this profile; the nearest is 'head.bias'"},
-		{"?", "model 'net' has no tensor that matches '?' in this profile; the nearest is 'head.weight'"},
+		{"head.wieght", "model 'net' has no tensor 'head.wieght' in this EMA; the nearest is 'head.weight'"},
+		{"", "model 'net' has no tensor '' in this EMA; the nearest is 'w0'"},
+		{"bady.*", "model 'net' has no tensor that matches 'bady.*' in this EMA; the nearest is 'body.weight'"},
+		{"*.baas", "model 'net' has no tensor that matches '*.baas' in this EMA; the nearest is 'head.bias'"},
+		{"?", "model 'net' has no tensor that matches '?' in this EMA; the nearest is 'head.weight'"},
 	};
 
 	for (size_t i = 0; i < sizeof(CASES) / sizeof(CASES[0]); i++) {

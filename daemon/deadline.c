@@ -25,7 +25,7 @@ static void on_end_overdue(int number)
 static void on_unsaved_overdue(int number)
 {
 	static const char text[] = "emad: stopped without a final checkpoint of every model: the latest updates may "
-				   "be missing on disk\n";
+	                           "be missing on disk; check the earlier messages for disk errors\n";
 
 	(void)number;
 	(void)!write(STDERR_FILENO, text, sizeof text - 1);

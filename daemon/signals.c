@@ -41,7 +41,7 @@ void signals_stop(struct daemon *daemon)
 	users_file_end(&daemon->users);
 	systemd_stopping(daemon->notifier);
 	daemon_log_say_of(&daemon->daemon_log, EVENT_STOPPING, EVENT_NOTICE,
-	                  "stopping: rejecting new work, applying queued pushes");
+	                  "stopping: rejecting new work, applying queued updates");
 	timers_drain(daemon);
 	if (daemon->files)
 		files_drain(daemon->files);

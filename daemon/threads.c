@@ -237,6 +237,7 @@ void threads_stop(struct daemon *daemon, uint32_t timeout_ms)
 		storage_close(daemon);
 	} else {
 		daemon_log_say(&daemon->daemon_log, EVENT_WARNING,
-		               "the disk does not answer: the daemon exits, and a file is left half-written");
+		               "the disk does not answer: the daemon exits, and a file is left half-written; check "
+		               "the file system of the state directory");
 	}
 }

@@ -344,8 +344,9 @@ int attach_start(const struct attach_options *options, const char *path, struct 
 	if (!attach)
 		code = reason_set(reason, -ENOMEM, "cannot listen at '%s': not enough memory", path);
 	else if (strlen(path) >= sizeof attach->file.path)
-		code = reason_set(reason, -ENAMETOOLONG, "the socket path '%s' is longer than %zu bytes", path,
-		                  sizeof attach->file.path - 1);
+		code = reason_set(reason, -ENAMETOOLONG,
+		                  "the socket path '%s' is longer than %zu bytes: choose a shorter --runtime-dir",
+		                  path, sizeof attach->file.path - 1);
 	if (code) {
 		if (fd >= 0)
 			close(fd);

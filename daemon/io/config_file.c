@@ -393,7 +393,7 @@ static bool line_read(struct reading *reading)
 		return false;
 	}
 	if (holds_nul)
-		fault(reading, "the line holds a NUL byte");
+		fault(reading, "the line holds a NUL byte: remove it, and save the file as plain text");
 	else if (count > LINE_BYTES_MAX + 1 && !is_comment(reading->text))
 		fault(reading, "the line has %zu bytes, and at most %d are allowed", count, LINE_BYTES_MAX);
 	else

@@ -113,7 +113,8 @@ int runtime_renew(struct runtime *runtime, struct reason *reason)
 	/* Another user may have made it first, to be taken for this daemon. */
 	if (facts.st_uid != runtime->uid && facts.st_uid != geteuid())
 		return reason_set(reason, -EACCES,
-		                  "the runtime directory '%s' was deleted, and recreated by another user (uid %u)",
+		                  "the runtime directory '%s' was deleted, and recreated by another user (uid %u): "
+		                  "restart the daemon with another --runtime-dir",
 		                  runtime->path, (unsigned)facts.st_uid);
 	code = lock_file_take(&file, &fd, reason);
 	if (code)

@@ -106,8 +106,8 @@ static int tensors_place(struct image *image, const struct manifest *manifest, s
 		if (__builtin_mul_overflow(tensor->element_count, dtype_bytes(entry->dtype), &entry->bytes) ||
 		    __builtin_add_overflow(offset, entry->bytes, &offset) || offset > INT64_MAX / 2)
 			return reason_set(reason, STATUS_ELIMIT,
-			                  "the EMA is too large: tensor '%.*s' takes it over the limit of %" PRId64 " "
-			                  "bytes",
+			                  "the EMA is too large: tensor '%.*s' takes it over the limit of "
+			                  "%" PRId64 " bytes; check the tensors' shapes",
 			                  sentence_name_bytes(tensor->name), tensor->name, INT64_MAX / 2);
 		image->runs.bytes[entry->dtype] += entry->bytes;
 	}
@@ -127,8 +127,8 @@ static int header_prepare(struct image *image, const struct manifest *manifest, 
 	bytes = HEADER_SIZE_BYTES + whole.used;
 	if (metadata_capacity > HEADER_BYTES_MAX || bytes + metadata_capacity > HEADER_BYTES_MAX - IMAGE_PAGE_BYTES)
 		return reason_set(reason, STATUS_ELIMIT,
-		                  "the safetensors header for %u tensors is too large: %" PRIu64 " bytes plus %zu for "
-		                  "metadata, at most %d are allowed",
+		                  "the safetensors header for %u tensors is too large: %" PRIu64 " bytes plus %zu "
+		                  "for metadata, at most %d are allowed: use fewer tensors or shorter names",
 		                  image->tensor_count, bytes, metadata_capacity, HEADER_BYTES_MAX - IMAGE_PAGE_BYTES);
 	image->header = malloc(writer.used);
 	if (!image->header)
@@ -158,7 +158,9 @@ int image_create(const struct manifest *manifest, const struct profile *profile,
 		goto fail;
 	tensors_order(image, manifest, profile, keys);
 	if (image->tensor_count == 0) {
-		code = reason_set(reason, STATUS_EPROFILE, "profile '%s' holds none of the %u tensors: its %s%s %s", profile->name,
+		code = reason_set(reason, STATUS_EPROFILE,
+		                  "the EMA would be empty: profile '%s' holds none of the %u tensors: its %s%s %s",
+		                  profile->name,
 		                  manifest->tensor_count, profile->rule_count > 0 ? "rules and its schedule " : "schedule ",
 		                  profile->schedule.kind->name,
 		                  profile->rule_count > 0 ? "drop them all" : "keeps parameters only");

@@ -60,13 +60,18 @@ static int expected(const struct json_read *reader, const char *what, struct rea
 {
 	if (reader->at == reader->end)
 		return reason_set(reason, STATUS_ECORRUPT,
-				  "%s expected at byte %zu of the header, but the header ends there", what,
-		                  json_read_offset(reader));
+				  "the file is damaged (%s expected at byte %zu of the header, but the header ends "
+				  "there): download or save it again",
+				  what, json_read_offset(reader));
 	if ((unsigned char)*reader->at < ' ' || (unsigned char)*reader->at >= 0x7f)
-		return reason_set(reason, STATUS_ECORRUPT, "%s expected at byte %zu of the header, found 0x%02x", what,
-		                  json_read_offset(reader), (unsigned char)*reader->at);
-	return reason_set(reason, STATUS_ECORRUPT, "%s expected at byte %zu of the header, found '%c'", what,
-	                  json_read_offset(reader), *reader->at);
+		return reason_set(reason, STATUS_ECORRUPT,
+		                  "the file is damaged (%s expected at byte %zu of the header, found 0x%02x): "
+		                  "download or save it again",
+		                  what, json_read_offset(reader), (unsigned char)*reader->at);
+	return reason_set(reason, STATUS_ECORRUPT,
+	                  "the file is damaged (%s expected at byte %zu of the header, found '%c'): download or "
+	                  "save it again",
+	                  what, json_read_offset(reader), *reader->at);
 }
 
 int json_read_expect(struct json_read *reader, char c, struct reason *reason)
@@ -88,16 +93,21 @@ int json_read_number(struct json_read *reader, uint64_t *ret_number, struct reas
 
 		if (__builtin_mul_overflow(number, 10, &number) || __builtin_add_overflow(number, digit, &number))
 			return reason_set(reason, STATUS_ECORRUPT,
-			                  "the number at byte %zu of the header is larger than %" PRIu64,
+			                  "the file is damaged (the number at byte %zu of the header is larger than "
+			                  "%" PRIu64 "): download or save it again",
 			                  (size_t)(start - reader->begin), UINT64_MAX);
 	}
 	if (reader->at == start)
 		return expected(reader, "a whole number", reason);
 	if (*start == '0' && reader->at - start > 1)
-		return reason_set(reason, STATUS_ECORRUPT, "the number at byte %zu of the header begins with a zero",
+		return reason_set(reason, STATUS_ECORRUPT,
+		                  "the file is damaged (the number at byte %zu of the header begins with a zero): "
+		                  "download or save it again",
 		                  (size_t)(start - reader->begin));
 	if (reader->at < reader->end && (*reader->at == '.' || *reader->at == 'e' || *reader->at == 'E'))
-		return reason_set(reason, STATUS_ECORRUPT, "the number at byte %zu of the header is not a whole number",
+		return reason_set(reason, STATUS_ECORRUPT,
+		                  "the file is damaged (the number at byte %zu of the header is not a whole "
+		                  "number): download or save it again",
 		                  (size_t)(start - reader->begin));
 	*ret_number = number;
 	return 0;
@@ -117,7 +127,9 @@ static int string_measure(struct json_read *reader, const char **ret_raw, size_t
 			break;
 	}
 	if (at == reader->end)
-		return reason_set(reason, STATUS_ECORRUPT, "the string at byte %zu of the header does not end",
+		return reason_set(reason, STATUS_ECORRUPT,
+		                  "the file is damaged (the string at byte %zu of the header does not end): "
+		                  "download or save it again",
 		                  json_read_offset(reader));
 	reader->at = at + 1;
 	*ret_raw = raw;
@@ -260,7 +272,8 @@ static int string_corrupt(const struct json_read *reader, const char *raw, struc
 {
 	return reason_set(
 		reason, STATUS_ECORRUPT,
-		"the string at byte %zu of the header has a control character, a wrong escape, or is not UTF-8",
+		"the file is damaged (the string at byte %zu of the header has a control character, a wrong escape, "
+		"or is not UTF-8): download or save it again",
 		(size_t)(raw - reader->begin));
 }
 
@@ -268,7 +281,8 @@ static int string_too_long(const struct json_read *reader, const char *raw, size
                            struct reason *reason)
 {
 	return reason_set(reason, STATUS_ECORRUPT,
-	                  "the string at byte %zu of the header has %zu bytes, at most %zu are allowed here",
+	                  "the file is damaged, or exceeds what emad can read: the string at byte %zu of the header "
+	                  "has %zu bytes, at most %zu are allowed here",
 	                  (size_t)(raw - reader->begin), raw_bytes, bytes_max);
 }
 
@@ -404,7 +418,8 @@ int json_read_skip(struct json_read *reader, struct reason *reason)
 
 		if (end && depth == DEPTH_MAX)
 			return reason_set(reason, STATUS_ECORRUPT,
-			                  "the JSON is nested more than %d levels deep at byte %zu of the header",
+			                  "the file is damaged (the JSON is nested more than %d levels deep at byte "
+			                  "%zu of the header): download or save it again",
 			                  DEPTH_MAX, json_read_offset(reader));
 		if (end)
 			ends[depth++] = end;

@@ -97,13 +97,13 @@ int safetensors_header_bytes(const uint8_t first[8], uint64_t file_bytes, uint64
 	if (bytes > HEADER_BYTES_MAX)
 		return reason_set(reason, STATUS_ECORRUPT,
 		                  "the file is damaged or not safetensors: the header claims %" PRIu64 " bytes, at "
-		                  "most %d are allowed",
+		                  "most %d are allowed; download or save it again",
 		                  bytes,
 		                  HEADER_BYTES_MAX);
 	if (file_bytes < SIZE_BYTES || bytes > file_bytes - SIZE_BYTES)
 		return reason_set(reason, STATUS_ECORRUPT,
 		                  "the file is truncated or damaged: the header claims %" PRIu64 " bytes, but the "
-		                  "file has %" PRIu64,
+		                  "file has %" PRIu64 "; download or save it again",
 		                  bytes, file_bytes);
 	*ret_bytes = SIZE_BYTES + bytes;
 	return 0;
@@ -155,7 +155,9 @@ static int metadata_pair_parse(struct parser *parser, struct reason *reason)
 static int null_parse(struct json_read *reader, struct reason *reason)
 {
 	if (reader->end - reader->at < 3 || memcmp(reader->at, "ull", 3) != 0)
-		return reason_set(reason, STATUS_ECORRUPT, "'{' or null expected at byte %zu of the header",
+		return reason_set(reason, STATUS_ECORRUPT,
+		                  "the file is damaged ('{' or null expected at byte %zu of the header): download "
+		                  "or save it again",
 		                  json_read_offset(reader) - 1);
 	reader->at += 3;
 	return 0;
@@ -193,7 +195,8 @@ static int numbers_parse(struct json_read *reader, uint64_t *ret_numbers, uint32
 		do {
 			if (count == number_max)
 				return reason_set(reason, STATUS_ECORRUPT,
-				                  "the header has more than %u numbers in the array at byte %zu",
+				                  "the file is damaged, or exceeds what emad can read: the header "
+				                  "has more than %u numbers in the array at byte %zu",
 				                  number_max,
 				                  json_read_offset(reader));
 			code = json_read_number(reader, &ret_numbers[count++], reason);
@@ -221,7 +224,9 @@ static int dtype_parse_entry(struct parser *parser, struct safetensors_entry *en
 		entry->dtype = FOREIGN[i].read_as;
 		return 0;
 	}
-	return reason_set(reason, STATUS_ECORRUPT, "tensor '%.*s' has dtype '%s', which is not supported",
+	return reason_set(reason, STATUS_ECORRUPT,
+	                  "tensor '%.*s' has dtype '%s', which is not supported: convert it to a common dtype, such "
+	                  "as float32",
 	                  sentence_name_bytes(entry->name), entry->name, word);
 }
 
@@ -235,7 +240,9 @@ static int offsets_parse(struct json_read *reader, struct safetensors_entry *ent
 	if (code)
 		return code;
 	if (count != 2 || offsets[1] < offsets[0])
-		return reason_set(reason, STATUS_ECORRUPT, "tensor '%.*s': data_offsets must be [begin, end]",
+		return reason_set(reason, STATUS_ECORRUPT,
+		                  "the file is damaged (tensor '%.*s': data_offsets must be [begin, end]): download "
+		                  "or save it again",
 		                  sentence_name_bytes(entry->name), entry->name);
 	entry->offset = offsets[0];
 	entry->bytes = offsets[1] - offsets[0];
@@ -315,13 +322,15 @@ static int entry_size_check(const struct safetensors_entry *entry, struct reason
 	/* A foreign element is taken for eight bytes, the widest, so that the products below cannot overflow. */
 	if (shape_elements(entry->extents, entry->dimension_count, entry->foreign ? DTYPE_F64 : entry->dtype, &elements) != 0)
 		return reason_set(reason, STATUS_ECORRUPT,
-		                  "tensor '%.*s': shape %s of %s has more bytes than can be addressed", name_bytes,
-		                  entry->name, sentence_shape(entry->extents, entry->dimension_count).text,
+		                  "the file is damaged (tensor '%.*s': shape %s of %s has more bytes than can be "
+		                  "addressed): download or save it again",
+		                  name_bytes, entry->name, sentence_shape(entry->extents, entry->dimension_count).text,
 		                  safetensors_dtype_name(entry));
 	bytes = elements / 8 * element_bits(entry) + elements % 8 * element_bits(entry) / 8;
 	if (bytes != entry->bytes || elements % 8 * element_bits(entry) % 8 != 0)
 		return reason_set(reason, STATUS_ECORRUPT,
-		                  "tensor '%.*s': shape %s of %s has %" PRIu64 " bytes, its data_offsets span %" PRIu64,
+		                  "the file is damaged (tensor '%.*s': shape %s of %s has %" PRIu64 " bytes, its "
+		                  "data_offsets span %" PRIu64 "): download or save it again",
 		                  name_bytes, entry->name, sentence_shape(entry->extents, entry->dimension_count).text,
 		                  safetensors_dtype_name(entry), bytes, entry->bytes);
 	return 0;
@@ -360,7 +369,8 @@ static int header_parse(struct parser *parser, struct reason *reason)
 
 	if (!json_read_take(reader, '{'))
 		return reason_set(reason, STATUS_ECORRUPT,
-				  "the file is damaged or not safetensors: the header does not begin with '{'");
+				  "the file is damaged or not safetensors: the header does not begin with '{'; "
+				  "download or save it again");
 	if (!json_read_take(reader, '}')) {
 		do {
 			char *name;
@@ -383,7 +393,9 @@ static int header_parse(struct parser *parser, struct reason *reason)
 			return code;
 	}
 	if (!json_read_is_over(reader))
-		return reason_set(reason, STATUS_ECORRUPT, "unexpected data after the JSON, at byte %zu of the header",
+		return reason_set(reason, STATUS_ECORRUPT,
+		                  "the file is damaged (unexpected data after the JSON, at byte %zu of the header): "
+		                  "download or save it again",
 		                  json_read_offset(reader));
 	return 0;
 }
@@ -423,13 +435,16 @@ static int parse(struct parser *parser, const uint8_t *bytes, uint64_t available
 	int code;
 
 	if (available < SIZE_BYTES)
-		return reason_set(reason, STATUS_ECORRUPT, "%" PRIu64 " bytes are too few for a safetensors file", available);
+		return reason_set(reason, STATUS_ECORRUPT,
+		                  "%" PRIu64 " bytes are too few for a safetensors file: download or save it again",
+		                  available);
 	code = safetensors_header_bytes(bytes, file_bytes, &header_bytes, reason);
 	if (code)
 		return code;
 	if (available < header_bytes && !parser->is_excerpt)
 		return reason_set(reason, STATUS_ECORRUPT,
-		                  "the file is truncated: it has only %" PRIu64 " of the header's %" PRIu64 " bytes",
+		                  "the file is truncated: it has only %" PRIu64 " of the header's %" PRIu64 " "
+		                  "bytes; download or save it again",
 		                  available, header_bytes);
 	parser->reader.begin = parser->reader.at = (const char *)bytes + SIZE_BYTES;
 	parser->reader.end = (const char *)bytes + (parser->is_excerpt ? available : header_bytes);

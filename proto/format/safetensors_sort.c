@@ -155,14 +155,14 @@ static int entries_place(struct safetensors *safetensors, bool is_excerpt, struc
 			at = entry->offset;
 		if (entry->offset != at)
 			return reason_set(reason, STATUS_ECORRUPT,
-			                  "tensor '%.*s' begins at byte %" PRIu64 " of the data, where %" PRIu64
-			                  " is expected: %s",
+			                  "the file is damaged (tensor '%.*s' begins at byte %" PRIu64 " of the "
+			                  "data, where %" PRIu64 " is expected: %s): download or save it again",
 			                  sentence_name_bytes(entry->name), entry->name, entry->offset, at,
 			                  entry->offset > at ? "there is a hole between tensors" : "tensors overlap");
 		if (at > data_bytes || entry->bytes > data_bytes - at)
 			return reason_set(reason, STATUS_ECORRUPT,
-			                  "tensor '%.*s' ends at byte %" PRIu64 " of the data, but the data has "
-			                  "%" PRIu64 " bytes",
+			                  "the file is damaged (tensor '%.*s' ends at byte %" PRIu64 " of the data, "
+			                  "but the data has %" PRIu64 " bytes): download or save it again",
 			                  sentence_name_bytes(entry->name), entry->name, at + entry->bytes, data_bytes);
 		at += entry->bytes;
 		entry->offset += safetensors->data_offset;
@@ -171,8 +171,8 @@ static int entries_place(struct safetensors *safetensors, bool is_excerpt, struc
 		safetensors->file_bytes = safetensors->data_offset + at;
 	else if (at != data_bytes && !is_excerpt)
 		return reason_set(reason, STATUS_ECORRUPT,
-		                  "the file has extra bytes: the tensors end at byte %" PRIu64 " of the data, but "
-		                  "the data has %" PRIu64 " bytes",
+		                  "the file is damaged (it has extra bytes: the tensors end at byte %" PRIu64 " of "
+		                  "the data, but the data has %" PRIu64 " bytes): download or save it again",
 		                  at,
 		                  data_bytes);
 	return 0;

@@ -296,7 +296,8 @@ static int head_parse(const char *text, size_t bytes, struct profile *profile, s
 				  "profile '%s': the schedule has %zu bytes, at most %d are allowed", profile->name,
 				  schedule_bytes, SCHEDULE_BYTES_MAX);
 	if (memchr(equals + 1, '\0', schedule_bytes))
-		return reason_set(reason, STATUS_ESCHEDULE, "profile '%s': the schedule contains a NUL", profile->name);
+		return reason_set(reason, STATUS_ESCHEDULE,
+		                  "profile '%s': the schedule contains a NUL character; remove it", profile->name);
 	memcpy(schedule, equals + 1, schedule_bytes);
 	schedule[schedule_bytes] = '\0';
 	return schedule_parse(schedule, &profile->schedule, reason);

@@ -62,7 +62,8 @@ static int key_scale(const struct schedule *schedule, const struct schedule_key 
 	number_format(key->minimum, minimum);
 	number_format(key->maximum, maximum);
 	return reason_set(reason, STATUS_ESCHEDULE,
-			  "for this batch size, %s=%s of schedule '%s' would have to be %s, which is outside [%s, %s]",
+			  "for this batch size, %s=%s of schedule '%s' would have to be %s, which is outside [%s, "
+			  "%s]: change the batch size less, or set that value yourself",
 			  key->name, before, schedule->kind->name, after, minimum, maximum);
 }
 
@@ -119,7 +120,8 @@ int schedule_with_decay(const struct schedule *schedule, double decay, struct sc
 		i++;
 	if (i == kind->key_count)
 		return reason_set(reason, STATUS_ESCHEDULE,
-				  "average@DECAY cannot be used with schedule '%s', which has no key 'decay'",
+				  "the rule average@DECAY cannot be used with schedule '%s', which has no key "
+				  "'decay': remove the rule, or use a schedule that has a decay",
 				  kind->name);
 	if (kind->debias_key >= 0 && schedule->values[kind->debias_key] != 0)
 		return reason_set(

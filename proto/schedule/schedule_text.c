@@ -408,7 +408,9 @@ int schedule_parse(const char *specification, struct schedule *ret_schedule, str
 	int code;
 
 	if (bytes > SCHEDULE_BYTES_MAX)
-		return reason_set(reason, STATUS_ESCHEDULE, "the schedule has %zu bytes; the limit is %d", bytes,
+		return reason_set(reason, STATUS_ESCHEDULE,
+		                  "the schedule has %zu bytes; the limit is %d: leave out a key, or use fewer digits",
+		                  bytes,
 				  SCHEDULE_BYTES_MAX);
 	memcpy(copy, specification, bytes + 1);
 	text = typed_unquote(copy);

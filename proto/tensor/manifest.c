@@ -81,12 +81,14 @@ static int tensor_check(struct tensor *tensor, const char *name, size_t name_byt
 		return code;
 	if ((unsigned)tensor->dtype >= DTYPE_COUNT)
 		return reason_set(reason, STATUS_EMANIFEST,
-				  "tensor '%.*s': dtype number %u is unknown (the highest valid number is %d)",
+				  "tensor '%.*s': dtype number %u is unknown (the highest valid number is %d): the "
+				  "client may be newer than the daemon",
 		                  sentence_name_bytes(ret_name), ret_name, (unsigned)tensor->dtype, DTYPE_COUNT - 1);
 	code = shape_elements(tensor->extents, tensor->dimension_count, tensor->dtype, &tensor->element_count);
 	if (code)
 		return reason_set(reason, STATUS_EMANIFEST,
-		                  "tensor '%.*s' is too large: shape %s of %s exceeds %" PRId64 " bytes",
+		                  "tensor '%.*s' is too large: shape %s of %s exceeds %" PRId64 " bytes; check its "
+		                  "shape",
 		                  sentence_name_bytes(ret_name), ret_name,
 		                  sentence_shape(tensor->extents, tensor->dimension_count).text,
 		                  dtype_name(tensor->dtype), INT64_MAX);
@@ -103,9 +105,13 @@ int manifest_add_tensor(struct manifest *manifest, const char *name, size_t name
 	int code;
 
 	if (manifest->tensor_count >= TENSOR_COUNT_MAX)
-		return reason_set(reason, STATUS_ELIMIT, "the model has more than %d tensors", TENSOR_COUNT_MAX);
+		return reason_set(reason, STATUS_ELIMIT,
+		                  "the model has more than %d tensors, which is emad's limit: split it between "
+		                  "several EMAs", TENSOR_COUNT_MAX);
 	if (dimension_count > DIMENSION_COUNT_MAX)
-		return reason_set(reason, STATUS_ELIMIT, "tensor %u has %u dimensions, at most %d are allowed",
+		return reason_set(reason, STATUS_ELIMIT,
+		                  "tensor %u has %u dimensions, at most %d are allowed: reshape it, or leave it out "
+		                  "of the EMA",
 		                  manifest->tensor_count, dimension_count, DIMENSION_COUNT_MAX);
 	if (dimension_count > 0)
 		memcpy(tensor.extents, extents, dimension_count * sizeof(*extents));
@@ -151,15 +157,17 @@ static int piece_box(struct piece *piece, const struct tensor *tensor, const uin
 	for (uint32_t i = 0; i < tensor->dimension_count; i++) {
 		if (offsets[i] > tensor->extents[i] || extents[i] > tensor->extents[i] - offsets[i])
 			return reason_set(reason, STATUS_EMANIFEST,
-			                  "tensor '%.*s': a shard with offset %" PRIu64 " and size %" PRIu64 " is out "
-			                  "of range for dimension %u of size %" PRIu64,
+			                  "tensor '%.*s': a shard with offset %" PRIu64 " and size %" PRIu64 " is "
+			                  "out of range for dimension %u of size %" PRIu64 "; check how the tensor "
+			                  "is sharded",
 			                  sentence_name_bytes(tensor->name), tensor->name, offsets[i], extents[i], i,
 			                  tensor->extents[i]);
 		piece->offsets[i] = offsets[i];
 		piece->extents[i] = extents[i];
 	}
 	if (shape_elements(piece->extents, tensor->dimension_count, tensor->dtype, &piece->element_count) != 0)
-		return reason_set(reason, STATUS_EMANIFEST, "tensor '%.*s': a shard has too many elements",
+		return reason_set(reason, STATUS_EMANIFEST,
+		                  "tensor '%.*s': a shard has too many elements; check the shard's sizes",
 		                  sentence_name_bytes(tensor->name), tensor->name);
 	return 0;
 }
@@ -175,9 +183,12 @@ int manifest_add_piece(struct manifest *manifest, const uint64_t *offsets, const
 	assert(manifest->tensor_count > 0);
 	assert(!offsets == !extents || tensor->dimension_count == 0);
 	if (manifest->piece_count >= PIECE_COUNT_MAX)
-		return reason_set(reason, STATUS_ELIMIT, "the model has more than %d tensor shards", PIECE_COUNT_MAX);
+		return reason_set(reason, STATUS_ELIMIT,
+		                  "the model has more than %d tensor shards, which is emad's limit: use fewer, "
+		                  "larger shards", PIECE_COUNT_MAX);
 	if (last_piece_count(manifest) >= TENSOR_PIECE_COUNT_MAX)
-		return reason_set(reason, STATUS_ELIMIT, "tensor '%.*s' has more than %d shards on one rank",
+		return reason_set(reason, STATUS_ELIMIT,
+		                  "tensor '%.*s' has more than %d shards on one rank: use fewer, larger shards",
 		                  sentence_name_bytes(tensor->name), tensor->name, TENSOR_PIECE_COUNT_MAX);
 	pieces = array_grow(manifest->pieces, manifest->piece_count, &manifest->piece_capacity, sizeof(*pieces));
 	if (!pieces)
@@ -242,8 +253,8 @@ static int stage_lay_out(struct manifest *manifest, struct reason *reason)
 		total += piece->element_count * dtype_bytes(dtype);
 		if (total > INT64_MAX)
 			return reason_set(reason, STATUS_EMANIFEST,
-			                  "the model is too large: up to tensor '%.*s' it has %" PRIu64 " bytes, and "
-			                  "the limit is %" PRId64,
+			                  "the model is too large: up to tensor '%.*s' it has %" PRIu64 " bytes, "
+			                  "and the limit is %" PRId64 "; check the tensors' shapes",
 			                  sentence_name_bytes(manifest->tensors[piece->tensor].name),
 			                  manifest->tensors[piece->tensor].name, total, INT64_MAX);
 	}
@@ -274,7 +285,7 @@ int manifest_finish(struct manifest *manifest, struct reason *reason)
 
 	assert(!manifest->keys);
 	if (manifest->tensor_count == 0)
-		return reason_set(reason, STATUS_EMANIFEST, "the model has no tensors");
+		return reason_set(reason, STATUS_EMANIFEST, "the model has no tensors, so there is nothing to average");
 	code = stage_lay_out(manifest, reason);
 	return code ? code : keys_build(manifest, reason);
 }

@@ -121,7 +121,9 @@ static int overlap_report(const struct box *a, const struct box *b, const struct
 	const struct box *high = low == a ? b : a;
 
 	if (low->rank == high->rank)
-		return reason_set(reason, STATUS_EMANIFEST, "tensor '%.*s': the shards of rank %u overlap",
+		return reason_set(reason, STATUS_EMANIFEST,
+		                  "tensor '%.*s': the shards of rank %u overlap; each element must be in exactly "
+		                  "one shard",
 		                  sentence_name_bytes(tensor->name), tensor->name, low->rank);
 	return reason_set(
 		reason, STATUS_EMANIFEST,
@@ -159,7 +161,8 @@ static int boxes_sweep(struct tiling *tiling, const struct tensor *tensor, struc
 	if (covered == tensor->element_count)
 		return 0;
 	return reason_set(reason, STATUS_EMANIFEST,
-	                  "tensor '%.*s': %" PRIu64 " of %" PRIu64 " elements are held by none of the %u ranks",
+	                  "tensor '%.*s': %" PRIu64 " of %" PRIu64 " elements are held by none of the %u ranks; the "
+	                  "ranks' shards together must cover the whole tensor",
 	                  sentence_name_bytes(tensor->name), tensor->name, tensor->element_count - covered,
 	                  tensor->element_count, tiling->rank_count);
 }

@@ -179,11 +179,12 @@ int tensor_name_check(const char *name, size_t bytes, struct reason *reason)
 	if (code)
 		return code;
 	if (!utf8_check(name, bytes))
-		return reason_set(reason, STATUS_ENAME, "tensor name '%s' is not UTF-8", name_show(name, bytes).text);
+		return reason_set(reason, STATUS_ENAME,
+		                  "tensor name '%s' is not UTF-8; rename the tensor", name_show(name, bytes).text);
 	for (size_t i = 0; i < bytes; i++) {
 		if (is_control(text + i, bytes - i))
 			return reason_set(reason, STATUS_ENAME,
-			                  "tensor name '%s' has a control character at offset %zu",
+			                  "tensor name '%s' has a control character at offset %zu; rename the tensor",
 			                  name_show(name, bytes).text, i);
 	}
 	if (bytes == strlen("__metadata__") && memcmp(name, "__metadata__", bytes) == 0)

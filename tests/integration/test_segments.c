@@ -243,7 +243,7 @@ START_TEST(what_is_damaged_is_removed_and_what_is_not_ours_stays)
 	ck_assert_int_eq(ftruncate(fd, 8192), 0);
 	close(fd);
 	harness_start(&harness);
-	expect_said_once("/precious' is ignored: it is not the name of a segment");
+	expect_said_once("/precious' is ignored: its name is not one that emad gives to shared memory files");
 	expect_said_once("emad-00000000000000ff, left by an earlier daemon in ");
 	expect_said_once("cannot be used and is removed: none of its 8192 bytes are allocated");
 	ck_assert_int_eq(access(precious, F_OK), 0);

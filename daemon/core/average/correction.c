@@ -88,12 +88,12 @@ int corrections_complete(struct profile *profiles, uint32_t *count, struct reaso
 			if (!code && used == PROFILE_COUNT_MAX)
 				code = reason_set(reason, STATUS_ELIMIT,
 				                  "adding the helper profile '%s' for profile '%s' would exceed the "
-				                  "limit of %d profiles",
+				                  "limit of %d profiles: use fewer profiles (EMAs of one model)",
 				                  derived.name, profiles[p].name, PROFILE_COUNT_MAX);
 			if (!code && profile_find(profiles, used, derived.name) >= 0)
 				code = reason_set(reason, STATUS_EPROFILE,
-				                  "profile '%s' needs the name '%s' for a helper profile: rename your "
-				                  "own profile of that name",
+				                  "profile '%s' needs the name '%s' for a second EMA that emad adds "
+				                  "for bias correction: give your own EMA of that name another name",
 				                  profiles[p].name, derived.name);
 			if (code)
 				return code;
@@ -119,8 +119,9 @@ int correction_find(const struct profile *profiles, uint32_t count, uint32_t ind
 			return code;
 		if (place < 0 || profile_compare(&profiles[place], 1, &derived, 1, NULL) != 0)
 			return reason_set(reason, STATUS_EPROFILE,
-			                  "the bias correction of profile '%s' needs the helper profile '%s', which "
-			                  "is missing or has another schedule",
+			                  "the bias-corrected EMA '%s' needs a second EMA, '%s', that emad adds "
+			                  "itself, but that EMA is missing or has another schedule: start a new run "
+			                  "with resume=never",
 			                  profiles[index].name, derived.name);
 		*places[part] = (uint32_t)place;
 	}

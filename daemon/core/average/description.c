@@ -53,7 +53,8 @@ static int corrupt(int code, struct reason *reason)
 {
 	return code == -ENOMEM ? code
 	                        : reason_set(reason, STATUS_ECORRUPT,
-					     "the stored description of profiles and tensors is damaged");
+					     "the run's stored list of EMAs and tensors is damaged: use another "
+					     "checkpoint, or start a new run");
 }
 
 static int profiles_decode(const char *text, struct profile *ret_profiles, uint32_t *ret_count, struct reason *reason)

@@ -60,7 +60,8 @@ static int images_make(struct geometry *geometry, size_t metadata_capacity, stru
 	                   geometry->description_bytes, &places);
 	if (code)
 		return reason_set(reason, STATUS_ELIMIT,
-				  "the EMAs of %u profiles are too large: together they need more than 2^63 bytes",
+				  "the model's %u EMAs are too large: together they need more than 2^63 bytes; "
+				  "check the tensors' shapes",
 		                  geometry->profile_count);
 	memcpy(geometry->region_offsets, places.regions, sizeof places.regions);
 	geometry->notes_offset = places.notes;

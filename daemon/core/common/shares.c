@@ -31,7 +31,7 @@ static const struct {
 	[SHARE_REFUSALS] = { "connections", "are refused", "a fixed limit" },
 	[SHARE_BODY_BYTES] = { "bytes of message bodies", "are arriving", "receiving-max" },
 	[SHARE_REPLY_BYTES] = { "bytes of replies", "are waiting to be read", "replies-max" },
-	[SHARE_LEASES] = { "views of remote readers", "exist", "a fixed limit" },
+	[SHARE_LEASES] = { "EMA versions held by remote readers", "exist", "a fixed limit" },
 };
 
 void shares_finish(struct shares *shares)

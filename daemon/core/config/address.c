@@ -59,7 +59,7 @@ int address_list_parse(const char *text, struct address *ret_addresses, uint32_t
 		int code;
 
 		if (count == ADDRESS_COUNT_MAX)
-			return reason_set(reason, STATUS_EARGUMENT, "there are more than %d addresses",
+			return reason_set(reason, STATUS_EARGUMENT, "there are more than %d addresses: list fewer",
 			                  ADDRESS_COUNT_MAX);
 		if (bytes > ONE_BYTES_MAX)
 			return reason_set(reason, STATUS_EARGUMENT, "an address has %zu bytes, and at most %d are allowed",

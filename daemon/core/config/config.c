@@ -31,8 +31,9 @@ const struct config_key config_keys[] = {
 	{ "daemon", "runtime-dir", CONFIG_PATH, AT(runtime_dir), "/run/emad", 0, 0, NULL, false,
 	  "Directory for the sockets, owned by the daemon's user. If the unit sets RuntimeDirectory=, that is the default." },
 	{ "daemon", "state-dir", CONFIG_PATH, AT(state_dir), "", 0, 0, NULL, false,
-	  "Directory for checkpoints and for the EMAs that a profile saves with snapshot=. Only the daemon's user can "
-	  "read them. Empty: nothing is stored on disk. If the unit sets StateDirectory=, that is the default." },
+	  "Directory for checkpoints and for the copies of the EMA that posthoc= or snapshot= save during training. "
+	  "Only the daemon's user can read them. Empty: nothing is stored on disk. If the unit sets "
+	  "StateDirectory=, that is the default." },
 	{ "daemon", "segments-dir", CONFIG_PATH, AT(segments_dir), "", 0, 0, NULL, false,
 	  "Keeps shared memory in files, so that it survives a restart of the daemon without systemd. Use a dedicated "
 	  "directory on a tmpfs, such as /dev/shm/emad. Trainers must then run as the daemon's user. Empty: systemd's file "
@@ -43,25 +44,29 @@ const struct config_key config_keys[] = {
 	{ "daemon", "log-level", CONFIG_WORD, AT(log_level), "notice", 0, 3, LEVELS, true,
 	  "The daemon logs messages of this level and more urgent ones." },
 	{ "daemon", "stop-timeout", CONFIG_DURATION_MS, AT(stop_timeout_ms), "20s", 0, DAY_MS, NULL, true,
-	  "At shutdown the daemon applies queued pushes, and gives up after this long without progress. 0: it does not wait for them." },
+	  "At shutdown the daemon applies the queued EMA updates, and gives up after this long without progress. 0: "
+	  "it does not wait for them." },
 	{ "daemon", "end-unused", CONFIG_DURATION_MS, AT(end_unused_ms), "0ms", 0, 365 * DAY_MS, NULL, false,
 	  "Only for a per-user daemon. It exits when the last process that uses it has exited. Clients that connect "
 	  "through EMAD_SOCKET keep it running only until they have been idle for this long. 0: it never exits by "
 	  "itself." },
 	{ "limits", "memory-max", CONFIG_MEMORY, AT(settings.memory_bytes_max), "80%", MEBI, 1024 * TEBI, NULL, true,
-	  "Shared memory of all models together. A percentage is of the host's memory, or of the cgroup's limit "
-	  "(MemoryMax=). If you set it below the memory in use, existing models stay and new ones are rejected." },
+	  "Maximum shared memory of all models together. A percentage is of the host's memory, or of the cgroup's "
+	  "limit (MemoryMax=). If you set it below the memory in use, existing models stay and new ones are "
+	  "rejected." },
 	{ "limits", "memory-max-per-user", CONFIG_PART, AT(settings.owner_memory_bytes_max), "0", 0, 1024 * TEBI, NULL, true,
-	  "Shared memory of all models of one user. A percentage is of memory-max. 0: no limit. It applies to every user. A "
-	  "token that maps to no user counts as one user, and so do all remote peers without a token together." },
+	  "Maximum shared memory of all models of one user. A percentage is of memory-max. 0: no limit. It applies "
+	  "to every user. A token that maps to no user counts as one user, and so do all remote peers without a "
+	  "token together." },
 	{ "limits", "models-max", CONFIG_COUNT, AT(settings.model_count_max), "4096", 1, 65536, NULL, true,
 	  "Maximum number of models." },
 	{ "limits", "models-max-per-user", CONFIG_COUNT, AT(settings.owner_model_count_max), "0", 0, 65536, NULL, true,
 	  "Maximum number of models per user. 0: no limit." },
 	{ "limits", "segments-max", CONFIG_COUNT, AT(settings.segment_count_max), "16384", 4, 1000000, NULL, true,
-	  "Shared memory segments of all models together. A model has one, plus one per slot and one per rank. Each takes "
-	  "two open files and an entry in systemd's file descriptor store, so set FileDescriptorStoreMax= to at least this "
-	  "number. Under systemd it is at most 7168, and a low LimitNOFILE= reduces it." },
+	  "Maximum number of shared memory segments of all models together. A model has one, plus one per in-memory "
+	  "copy of its EMA and one per rank. Each takes two open files and an entry in systemd's file descriptor "
+	  "store, so set FileDescriptorStoreMax= to at least this number. Under systemd the limit is at most 7168, "
+	  "and a low LimitNOFILE= reduces it." },
 	{ "limits", "connections-max", CONFIG_COUNT, AT(connection_count_max), "2048", 1, 65535, NULL, true,
 	  "Maximum number of connections to each of the two sockets. A low LimitNOFILE= reduces it: see 'emactl "
 	  "status'. Lowering it closes no connection. One user or token may use half of what the others leave free, "
@@ -71,25 +76,28 @@ const struct config_key config_keys[] = {
 	{ "limits", "waiting-max", CONFIG_COUNT, AT(settings.waiting_count_max), "8192", 1, 1000000, NULL, true,
 	  "Maximum number of blocked requests, such as readers that wait for a step." },
 	{ "limits", "waiting-memory-max", CONFIG_BYTES, AT(settings.waiting_bytes_max), "512M", MEBI, TEBI, NULL, true,
-	  "Memory of all blocked requests together." },
+	  "Maximum memory for all waiting requests together, such as those of readers that wait for a step." },
 	{ "limits", "body-max", CONFIG_BYTES, AT(settings.body_bytes_max), "64M", MEBI, MESSAGE_BODY_BYTES_MAX, NULL, true,
-	  "Maximum size of a message body. A larger one closes the connection. Manifests with many tensors and ranks are "
-	  "the largest. Open connections keep their limit." },
+	  "Maximum size of a client's message. A larger one closes the connection. The largest messages are the "
+	  "tensor lists of models with many tensors and ranks. A change applies to new connections only." },
 	{ "limits", "receiving-max", CONFIG_BYTES, AT(receiving_bytes_max), "256M", MESSAGE_BODY_BYTES_MAX, TEBI, NULL, true,
-	  "Memory for message bodies of more than 256K that are being received, all connections together. Further ones "
-	  "wait." },
+	  "Maximum memory for receiving large messages (over 256K), on all connections together. When it is used "
+	  "up, further large messages wait." },
 	{ "limits", "reply-max", CONFIG_BYTES, AT(reply_bytes_max), "1M", 65536, GIBI, NULL, true,
-	  "Unread replies per connection. Above this, the daemon stops reading requests from it." },
+	  "Maximum size of the replies that one client has not read yet. Above this, the daemon takes no more "
+	  "requests from that client until it reads them." },
 	{ "limits", "replies-max", CONFIG_BYTES, AT(replies_bytes_max), "512M", MEBI, TEBI, NULL, true,
-	  "Unread replies of all connections together. Above this, the daemon rejects requests with large replies." },
+	  "Maximum size of the replies that all clients together have not read yet. Above this, the daemon rejects "
+	  "requests with large replies." },
 	{ "limits", "slots", CONFIG_COUNT, AT(settings.slot_count), "3", 2, SLOT_COUNT_MAX, NULL, true,
 	  "Maximum number of versions of a model in memory: one is being written, one is current, and readers can hold the "
 	  "others. A model starts with two. A change applies to models that register afterwards." },
 	{ "limits", "stages", CONFIG_COUNT, AT(settings.stage_count), "2", 1, STAGE_COUNT_MAX, NULL, true,
-	  "Maximum number of queued pushes per trainer: how far training can run ahead of the averaging. A trainer "
-	  "starts with one. A change applies to models that register afterwards." },
+	  "Maximum number of queued updates per trainer: how far training can run ahead of the averaging. The queue "
+	  "starts with room for one. A change applies to models that register afterwards." },
 	{ "limits", "lease-min", CONFIG_DURATION_MS, AT(settings.lease_min_ms), "30s", 0, 365 * DAY_MS, NULL, true,
-	  "How long a reader can hold back updates when all slots are in use." },
+	  "How long a reader, such as an evaluation script, may keep an in-memory copy of the EMA when an update "
+	  "needs that memory. The update waits until then; afterwards the reader loses its copy." },
 	{ "limits", "wait-max", CONFIG_DURATION_MS, AT(settings.wait_max_ms), "1h", 1, 365 * DAY_MS, NULL, true,
 	  "Maximum timeout that a client may request." },
 	{ "limits", "handshake-timeout", CONFIG_DURATION_MS, AT(handshake_timeout_ms), "10s", 1, DAY_MS, NULL, true,
@@ -98,9 +106,9 @@ const struct config_key config_keys[] = {
 	  "Timeout for receiving one message, and for a client to read one reply." },
 	{ "checkpoint", "checkpoint-interval", CONFIG_DURATION_MS, AT(settings.checkpoint_interval_ms), "10min", 0, 365 *
 	  DAY_MS, NULL, true,
-	  "Time between two checkpoints of a model whose EMA has changed. 0: no checkpoints by time." },
+	  "Time between two checkpoints of a model whose EMA has changed. 0: elapsed time triggers no checkpoint." },
 	{ "checkpoint", "checkpoint-updates", CONFIG_COUNT, AT(settings.checkpoint_updates), "0", 0, INT64_MAX, NULL, true,
-	  "Updates between two checkpoints of a model. 0: no checkpoints by updates." },
+	  "Updates between two checkpoints of a model. 0: the number of updates triggers no checkpoint." },
 	{ "checkpoint", "checkpoint-keep", CONFIG_COUNT, AT(settings.checkpoint_keep_count), "2", GENERATION_COUNT_MIN,
 	  1000000, NULL, true,
 	  "Checkpoints kept per run. The daemon deletes older ones. A checkpoint whose directory holds a file `keep` is "
@@ -109,10 +117,12 @@ const struct config_key config_keys[] = {
 	  "Also keeps the first checkpoint at or after each multiple of this many steps. If a run is rolled back and passes "
 	  "a multiple again, that checkpoint is kept too. 0: none." },
 	{ "checkpoint", "unnamed-max", CONFIG_BYTES, AT(settings.unnamed_bytes_max), "20G", 0, 1024 * TEBI, NULL, true,
-	  "Disk space for unnamed runs, abandoned steps and archived runs. Above it the daemon deletes them in this order, "
-	  "archived runs with the fewest updates first. It never deletes the longest archived run of a name. 0: no limit." },
+	  "Disk space for unnamed runs, steps abandoned by a rollback, and archived runs. Above it the daemon "
+	  "deletes them in this order, archived runs with the fewest updates first. It never deletes the longest "
+	  "archived run of a name. 0: no limit." },
 	{ "checkpoint", "unnamed-age", CONFIG_DURATION_MS, AT(settings.unnamed_age_ms), "30d", 0, 3650 * DAY_MS, NULL, true,
-	  "The daemon deletes the same runs when they are older than this. Write a unit, as in 30d. 0: no limit." },
+	  "The daemon deletes unnamed runs, steps abandoned by a rollback, and archived runs when they are older "
+	  "than this. Write a unit, as in 30d. 0: no limit." },
 	{ "checkpoint", "ended-max", CONFIG_BYTES, AT(settings.ended_bytes_max), "0", 0, 1024 * TEBI, NULL, true,
 	  "Disk space for all runs without a trainer, named ones too. Above it the daemon deletes the oldest, unnamed ones "
 	  "first. The newest is kept, and so are checkpoints with a file `keep`. 0: no limit." },
@@ -130,36 +140,37 @@ const struct config_key config_keys[] = {
 	  "A file whose first line is the token that every HTTP request must have, except /healthz and /readyz. A "
 	  "systemd credential http.token is the default. The daemon reads the file again at a reload." },
 	{ "http", "http-connections-max", CONFIG_COUNT, AT(http_connection_count_max), "128", 1, 4096, NULL, false,
-	  "HTTP connections per listening address. Users share them as they share connections-max; each remote address "
-	  "counts as a user. Idle connections are closed for new ones. A download takes 256K of memory." },
+	  "Maximum number of HTTP connections per listening address. One user or remote address gets only a share "
+	  "of them, as with connections-max. Idle connections are closed to make room for new ones. A download "
+	  "takes 256K of memory." },
 	{ "http", "http-timeout", CONFIG_DURATION_MS, AT(http_timeout_ms), "30s", 1000, DAY_MS, NULL, false,
 	  "The daemon closes an HTTP connection that is idle for this time, or has sent no complete request in twice this "
 	  "time. In whole seconds." },
 	{ "access", "socket-mode", CONFIG_MODE, AT(socket_mode), "0660", 0, 0777, NULL, false,
 	  "Permissions of the sockets: who can connect at all." },
 	{ "access", "read-users", CONFIG_USERS, AT(access.users[ACCESS_READ]), "", 0, 0, NULL, true,
-	  "Users who may read EMAs and list models, besides those who may push. If this and read-groups are empty, "
-	  "anyone who can connect may." },
+	  "Users who may read EMAs and list models, besides those who may update EMAs. If this and read-groups are "
+	  "empty, anyone who can connect may." },
 	{ "access", "read-groups", CONFIG_GROUPS, AT(access.groups[ACCESS_READ]), "", 0, 0, NULL, true,
-	  "Groups that may read. If members join or leave, no reload is needed. On attach.sock the groups of the "
-	  "process count as well." },
+	  "Groups whose members may read EMAs and list models. If members join or leave, no reload is needed. On "
+	  "the local socket attach.sock, the groups that the client's process runs with count as well." },
 	{ "access", "push-users", CONFIG_USERS, AT(access.users[ACCESS_PUSH]), "", 0, 0, NULL, true,
-	  "Users who may register models and push, besides administrators. If this and push-groups are empty, anyone who "
-	  "can connect may." },
+	  "Users who may create and update EMAs, besides administrators. If this and push-groups are empty, anyone "
+	  "who can connect may." },
 	{ "access", "push-groups", CONFIG_GROUPS, AT(access.groups[ACCESS_PUSH]), "", 0, 0, NULL, true,
-	  "Groups that may push." },
+	  "Groups whose members may create and update EMAs." },
 	{ "access", "admin-users", CONFIG_USERS, AT(access.users[ACCESS_ADMIN]), "", 0, 0, NULL, true,
-	  "Users who may remove models, change profiles, mark checkpoints, and replace or roll back EMAs of others. "
-	  "The daemon's own user and root may always do everything." },
+	  "Users who may remove models, add or remove a model's EMAs (profiles), mark checkpoints to be kept, and "
+	  "replace or roll back EMAs of others. The daemon's own user and root may always do everything." },
 	{ "access", "admin-groups", CONFIG_GROUPS, AT(access.groups[ACCESS_ADMIN]), "", 0, 0, NULL, true,
-	  "Groups that may administer." },
+	  "Groups whose members have the same rights as admin-users." },
 	{ "network", "listen", CONFIG_URLS, AT(listen), "", 0, 0, NULL, false,
 	  "Addresses for trainers and readers on other nodes, such as tcp://10.0.0.5:7475, separated by spaces. Without "
 	  "token-file= only loopback addresses are allowed: 127.0.0.1 and [::1]." },
 	{ "network", "tls-certificate", CONFIG_FILE, AT(tls_certificate), "", 0, 0, NULL, true,
-	  "For tls+tcp:// addresses: the daemon's certificate and its intermediate certificates, in PEM format. This, the "
-	  "next two and token-file= are paths, or names of systemd credentials (LoadCredential=). The daemon reads the "
-	  "files again at a reload." },
+	  "For tls+tcp:// addresses: the daemon's certificate and its intermediate certificates, in PEM format. "
+	  "This setting, tls-key=, tls-ca= and token-file= are paths, or names of systemd credentials "
+	  "(LoadCredential=). The daemon reads the files again at a reload." },
 	{ "network", "tls-key", CONFIG_FILE, AT(tls_key), "", 0, 0, NULL, true,
 	  "The certificate's private key. The file must not be world-readable." },
 	{ "network", "tls-ca", CONFIG_FILE, AT(tls_ca), "", 0, 0, NULL, true,
@@ -168,19 +179,20 @@ const struct config_key config_keys[] = {
 	  "Tokens of remote clients, in lines of NAME TOKEN CLASS. CLASS is read, push or admin. Add user=USER to map the "
 	  "token to a local user: both then own the same models. The file must not be world-readable." },
 	{ "network", "anonymous", CONFIG_WORD, AT(anonymous), "none", 0, 2, ANONYMOUS, true,
-	  "Permissions of clients that connect to these addresses without a token." },
+	  "Permissions of clients that connect to the listen= addresses without a token." },
 	{ "network", "keepalive", CONFIG_DURATION_MS, AT(settings.keepalive_ms), "5min", 1000, DAY_MS, NULL, true,
-	  "The daemon disconnects a remote peer that has been silent for this time. It keeps the peer's stages and "
-	  "leases for the same time again." },
+	  "The daemon disconnects a remote client that has been silent for this time. In case the client "
+	  "reconnects, its weight buffers and the EMA versions that it was reading are kept for the same time again." },
 	{ "model", "profiles", CONFIG_PROFILES, DEFAULT_AT(profiles), "", 0, 0, NULL, true,
-	  "Profiles for a registration that names none, separated by spaces or on indented lines." },
+	  "The EMAs (profiles) to keep for a model whose trainer specifies none. Write each as NAME=SCHEDULE, such "
+	  "as ema=yolo, separated by spaces or on indented lines." },
 	{ "model", "guards", CONFIG_GUARDS, DEFAULT_AT(guards), "", 0, 0, NULL, true,
-	  "Guards that refuse pushes, such as nonfinite=refuse,loss_max=10,norm_jump=5." },
+	  "Checks that keep bad training steps out of the EMA, such as nonfinite=refuse,loss_max=10,norm_jump=5." },
 	{ "model", "policy", CONFIG_WORD, DEFAULT_AT(coalesces), "block", 0, 1, POLICIES, true,
-	  "When the daemon falls behind, the trainer waits (block), or the next push replaces a waiting one "
-	  "(coalesce)." },
+	  "When the daemon falls behind, the trainer waits (block), or its newest weights replace those still "
+	  "waiting to be averaged (coalesce)." },
 	{ "model", "stride", CONFIG_COUNT, DEFAULT_AT(stride), "1", 1, INT64_MAX, NULL, true,
-	  "Training steps per EMA update, such as 10 for a trainer that pushes every 10th step." },
+	  "Training steps per EMA update, such as 10 for a trainer that sends its weights every 10th step." },
 	{ "model", "slots", CONFIG_COUNT, DEFAULT_AT(slot_count), NULL, 2, SLOT_COUNT_MAX, NULL, true,
 	  "Replaces slots= of [limits]." },
 	{ "model", "stages", CONFIG_COUNT, DEFAULT_AT(stage_count), NULL, 1, STAGE_COUNT_MAX, NULL, true,
@@ -427,8 +439,9 @@ static int words_join(const struct config_key *key, const char *before, const ch
 		size_t count = strcspn(text, between), blank = used > 0, quotes = word_is_quoted(text, count);
 
 		if (used + blank + count >= capacity)
-			return reason_set(reason, STATUS_EARGUMENT, "%s: the list has more than %zu bytes", key->name,
-			                  capacity - 1);
+			return reason_set(reason, STATUS_EARGUMENT,
+			                  "%s: the list has more than %zu bytes: shorten it",
+			                  key->name, capacity - 1);
 		if (blank)
 			joined[used++] = ' ';
 		memcpy(joined + used, text + quotes, count - 2 * quotes);

@@ -167,7 +167,8 @@ static bool no_wait_is_doubtful(const struct config_key *key, uint64_t ms, struc
 {
 	if (ms > 0 || strcmp(key->name, "stop-timeout") != 0)
 		return false;
-	reason_set(ret_why, 0, "%s=0 does not turn the timeout off: pushes that are still queued at shutdown are not applied. "
+	reason_set(ret_why, 0,
+	           "%s=0 does not turn the timeout off: updates that are still queued at shutdown are not applied. "
 	           "Write 1d to wait for them", key->name);
 	return true;
 }

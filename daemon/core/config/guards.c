@@ -105,7 +105,7 @@ int guards_parse(struct text text, struct guards *ret_guards, struct reason *rea
 		return reason_set(reason, STATUS_EARGUMENT, "the guards have %zu bytes, at most %d are allowed",
 		                  (size_t)text.count, TEXT_BYTES_MAX);
 	if (text.count > 0 && memchr(text.bytes, '\0', text.count))
-		return reason_set(reason, STATUS_EARGUMENT, "the guards contain a NUL character");
+		return reason_set(reason, STATUS_EARGUMENT, "the guards contain a NUL character: remove it");
 	(void)text_copy(text, copy, sizeof copy);
 	if (*quantity_hint(copy))
 		return reason_set(reason, STATUS_EARGUMENT, "the guards '%.80s' have a comma in a number%s", copy,

@@ -150,7 +150,8 @@ int defaults_profiles(const char *profiles, struct text_list *ret_list, struct r
 		size_t count = strcspn(profiles, " ");
 
 		if (list.count == PROFILE_COUNT_MAX)
-			return reason_set(reason, STATUS_ELIMIT, "a model has at most %d profiles", PROFILE_COUNT_MAX);
+			return reason_set(reason, STATUS_ELIMIT,
+			                  "a model has at most %d profiles (EMAs): list fewer", PROFILE_COUNT_MAX);
 		list.items[list.count++] = (struct text){ profiles, count };
 		profiles += count + (profiles[count] == ' ');
 	}
@@ -168,7 +169,8 @@ int defaults_profiles_check(const char *profiles, struct reason *reason)
 		code = profile_parse(list.items[i].bytes, list.items[i].count, &parsed[i], reason);
 		for (uint32_t j = 0; !code && j < i; j++)
 			if (strcmp(parsed[i].name, parsed[j].name) == 0)
-				code = reason_set(reason, STATUS_EPROFILE, "two profiles have the name '%s'", parsed[i].name);
+				code = reason_set(reason, STATUS_EPROFILE,
+				                  "two profiles have the name '%s': rename one", parsed[i].name);
 	}
 	free(parsed);
 	return code;

@@ -119,7 +119,9 @@ static int line_parse(char *line, int number, int (*user)(const char *name, uint
 		return reason_set(reason, STATUS_EARGUMENT, "line %d: '%.40s' maps to %.60s, but there is no such user on this host",
 		                  number, name, owner);
 	if (tokens->count == TOKEN_COUNT_MAX)
-		return reason_set(reason, STATUS_EARGUMENT, "line %d: more than %d tokens", number, TOKEN_COUNT_MAX);
+		return reason_set(reason, STATUS_EARGUMENT,
+		                  "line %d: more than %d tokens: remove those that are unused",
+		                  number, TOKEN_COUNT_MAX);
 	if (strlen(name) > PEER_NAME_BYTES_MAX || tokens_find(tokens, name))
 		return reason_set(reason, STATUS_EARGUMENT, "line %d: the name '%.40s' %s", number, name,
 		                  strlen(name) > PEER_NAME_BYTES_MAX ? "has more than 32 bytes" : "is used twice");

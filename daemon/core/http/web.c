@@ -159,7 +159,8 @@ static bool refuse(const struct web_request *request, const struct web_rules *ru
 	if (rules->token[0]) {
 		if (web_token_equal(rules->token, request->token))
 			return false;
-		answer_error(answer, 401, -EACCES, request->token ? "the token is wrong" :
+		answer_error(answer, 401, -EACCES, request->token ? "the token is wrong: use the one in the "
+		                                                    "daemon's http-token-file=" :
 		             "a token is required: send 'Authorization: Bearer TOKEN', or use it as the password with "
 		             "any user name. It is in the daemon's http-token-file=");
 		header(answer, "WWW-Authenticate", "Basic realm=\"emad\", charset=\"UTF-8\"");

@@ -191,7 +191,7 @@ static void claim_lose(struct service *service, struct name_claim *claim, const 
 	state_set(claim, NAME_LOST);
 	service_event(service, EVENT_ERROR, claim->name, STATUS_EBUSY,
 		      "%s: a daemon on %s has taken over the name of this model, so this daemon no longer saves the "
-		      "model to disk",
+		      "model to disk; give each job its own name=",
 		      claim->name, job->holder.node[0] ? job->holder.node : "another node");
 	/* A checkpoint that fails is what warns the trainer. */
 	for (struct model *model = models_of(service, claim); model; model = LIST_NEXT(model, name_link)) {
@@ -251,7 +251,8 @@ static void done(struct service *service, const struct instant *now, struct mode
 	}
 	if (job->claim.dead_beat != 0)
 		service_event(service, EVENT_WARNING, claim->name, 0,
-			      "%s: the daemon on %s has stopped responding: taking over the name of this model",
+			      "%s: the daemon on %s has stopped responding: this daemon is taking over the model's "
+			      "name and files",
 			      claim->name,
 			      claim->holder.node);
 	state_set(claim, NAME_HELD);

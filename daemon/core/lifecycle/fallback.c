@@ -54,7 +54,9 @@ void fallback_sweep(struct service *service, const struct instant *now, struct m
 	if (on_disk_busy(model) || checkpoint_is_behind(service, model) ||
 	    !(job = replace_restore_job(model->name, run)))
 		return;
-	service_event(service, EVENT_NOTICE, model->name, 0, "%s: its trainer has died before its first update",
+	service_event(service, EVENT_NOTICE, model->name, 0,
+		      "%s: its trainer has died before its first update, so the previous run of that name is being "
+		      "restored",
 		      model->name);
 	service_remove(service, model);
 	store_submit(service, now, job);

@@ -125,14 +125,15 @@ static void applied_log(struct service *service, const struct store_job *job)
 		return;
 	if (job->status != 0 && undo->noted_count > 0)
 		service_event(service, EVENT_ERROR, job->name, job->status,
-			      "%s: a job loaded a state and exited without training, and the previous run could not "
-			      "be restored: %s; 'emactl rollback %s --run %016" PRIx64 "' restores the run",
+			      "%s: a job loaded saved weights into the EMA and exited without training, and the "
+			      "previous run could not be restored: %s; 'emactl rollback %s --run %016" PRIx64 "' "
+			      "restores the run",
 			      job->name, store_job_message(job), shell_word(job->name).text, undo->noted[0].id);
 	else if (job->status != 0)
 		service_event(service, EVENT_ERROR, job->name, job->status,
-			      "%s: a job loaded a state and exited without training, and the previous run could not "
-			      "be restored: %s; 'emactl history %s' lists the runs, and 'emactl rollback %s --run ID' "
-			      "restores one",
+			      "%s: a job loaded saved weights into the EMA and exited without training, and the "
+			      "previous run could not be restored: %s; 'emactl history %s' lists the runs, and "
+			      "'emactl rollback %s --run ID' restores one",
 			      job->name, store_job_message(job), shell_word(job->name).text,
 			      shell_word(job->name).text);
 	else if (undo->noted_count > 0)

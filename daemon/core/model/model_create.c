@@ -53,7 +53,8 @@ static int sizes_make(struct model *model, bool has_begun, struct reason *reason
 	if (overflow)
 		return reason_set(reason, STATUS_ELIMIT,
 		                  "model '%s' is too large: %" PRIu32 " versions of %" PRIu64 " bytes and "
-		                  "%" PRIu32 " buffers for incoming weights need more than 2^63 bytes",
+		                  "%" PRIu32 " buffers for incoming weights need more than 2^63 bytes; check the "
+		                  "tensors' shapes",
 		                  model->name, model->slot_count, model->geometry->slot_bytes, model->stage_count);
 	model->base_bytes = sum + first_stage_count(model) * stage_bytes;
 	(void)holes_slots(model->geometry, model->slot_count, !model->grows, model->segments.slots);

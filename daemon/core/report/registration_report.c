@@ -243,7 +243,9 @@ bool registration_standing(const struct model *model, const struct request *requ
 	text[0] = '\0';
 	if (request->present & REQUEST_HAS(average_id)) {
 		if (is_new)
-			snprintf(text, capacity, "the daemon has lost this EMA: it restarts from the next push");
+			snprintf(text, capacity,
+			         "the daemon has lost this EMA, probably in a restart: the EMA starts again from "
+			         "the weights of the next update");
 		else
 			snprintf(text, capacity, "the trainer has reconnected: the EMA resumes from step %" PRIu64,
 			         model->facts.step);

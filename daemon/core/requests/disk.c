@@ -29,8 +29,8 @@ static int check(struct call *call, const struct model *model)
 	if (model->checkpoint.version > 0)
 		snprintf(on_disk, sizeof on_disk, "step %" PRIu64, model->checkpoint.step);
 	return reason_set(&call->reason, STATUS_EBUSY,
-	                  "model '%s' cannot be written now: its tensors were changed at step %" PRIu64 ", and it has "
-	                  "had no update since: push once, and retry (on disk: %s)",
+	                  "model '%s' cannot be written now: its tensors were changed at step %" PRIu64 ", and it "
+	                  "has had no update since: update the EMA once, and retry (on disk: %s)",
 	                  model->name, newest->step, on_disk);
 }
 
@@ -186,8 +186,8 @@ int rollback_handle(struct call *call)
 
 	if (call->request->present & REQUEST_HAS(aside) && call->request->aside)
 		return looks ? reason_set(&call->reason, STATUS_EARGUMENT,
-		                          "restoring an archived run (aside) cannot be combined with dry_run: use "
-		                          "'emactl history' to list the archived runs")
+		                          "restoring an archived run cannot be combined with dry_run: use 'emactl "
+		                          "history' to list the archived runs")
 		             : runs_restore(call);
 	code = call_model(call, &model);
 	if (code)

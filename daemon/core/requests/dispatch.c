@@ -151,7 +151,7 @@ int dispatch_request(struct call *call, const uint8_t *header, size_t header_byt
 		if (code == STATUS_EFENCED && call_is_newer(call))
 			code = reason_set(&call->reason, STATUS_ENOMODEL,
 			                  "an older trainer with the same model name reconnected first: register "
-			                  "this rank again");
+			                  "this rank again, by recreating the EMA or restarting the job");
 		if (code < 0)
 			rights_hide(call, code);
 	}

@@ -25,14 +25,16 @@ int profiles_parse(const struct text_list *list, struct profile *ret_profiles, u
 
 	if (list->count == 0)
 		return reason_set(reason, STATUS_EPROFILE,
-		                  "a model needs at least one profile, for example \"ema=yolo\"");
+		                  "a model needs at least one profile (an EMA, as NAME=SCHEDULE), for example "
+		                  "\"ema=yolo\"");
 	for (uint32_t i = 0; i < list->count; i++) {
 		code = profile_parse(list->items[i].bytes, list->items[i].count, &ret_profiles[i], reason);
 		if (code)
 			return code;
 		for (uint32_t j = 0; j < i; j++)
 			if (strcmp(ret_profiles[i].name, ret_profiles[j].name) == 0)
-				return reason_set(reason, STATUS_EPROFILE, "two profiles have the name '%s'",
+				return reason_set(reason, STATUS_EPROFILE,
+				                  "two profiles have the name '%s': rename one",
 				                  ret_profiles[i].name);
 	}
 	*ret_count = list->count;
@@ -114,7 +116,8 @@ static int profiles_merge(struct call *call, const struct model *model, struct p
 		if (index >= 0)
 			profile_continue(&wanted[i], &geometry->profiles[index]);
 		if (index < 0 && *count == PROFILE_COUNT_MAX)
-			code = reason_set(&call->reason, STATUS_ELIMIT, "model '%s' would have more than %d profiles",
+			code = reason_set(&call->reason, STATUS_ELIMIT,
+			                  "model '%s' would have more than %d profiles (EMAs): remove one first",
 			                  model->name, PROFILE_COUNT_MAX);
 		else
 			profiles[index < 0 ? (*count)++ : (uint32_t)index] = wanted[i];
@@ -142,7 +145,9 @@ static int profile_drop(struct call *call, const struct model *model, struct pro
 		return 0;
 	}
 	if (index < 0)
-		return reason_set(&call->reason, STATUS_ENOPROFILE, "model '%s' has no profile '%s'", model->name,
+		return reason_set(&call->reason, STATUS_ENOPROFILE,
+		                  "model '%s' has no profile '%s': 'emactl show' lists the model's profiles (EMAs)",
+		                  model->name,
 		                  name);
 	(void)call_ticket(call);
 	*count = 0;
@@ -158,8 +163,8 @@ static int profile_drop(struct call *call, const struct model *model, struct pro
 	if (!code && *count == 0)
 		return reason_set(
 			&call->reason, STATUS_EPROFILE,
-			"'%s' is the only profile of model '%s', and cannot be removed: use 'emactl remove' to delete "
-			"the model",
+			"'%s' is the only profile (EMA) of model '%s', and cannot be removed: use 'emactl remove' "
+			"to delete the model",
 			name, model->name);
 	return code;
 }
@@ -182,7 +187,7 @@ static int profiles_change(struct call *call,
 	model->facts.managed = true;
 	saved_state_change(model);
 	service_event(call->service, EVENT_NOTICE, model->name, 0,
-	              "%s: profiles changed on request; it now has %" PRIu32,
+	              "%s: a client changed the model's profiles (EMAs); the model now has %" PRIu32,
 	              model->name, model->geometry->profile_count);
 	return profiles_reply(call, model);
 }
@@ -212,8 +217,9 @@ int reschedule_handle(struct call *call)
 	if (!code && (count != model->geometry->profile_count ||
 		      !geometry_is_continued(model->geometry, model->manifest, profiles, count)))
 		code = reason_set(&call->reason, STATUS_EPROFILE,
-				  "these profiles change which tensors of '%s' are kept: restart training with the "
-				  "new profiles and resume=adapt",
+				  "the new profiles (EMA settings) change which tensors of '%s' are kept, which is "
+				  "not possible during a run: restart training with the new profiles and "
+				  "resume=adapt",
 				  model->name);
 	if (!code)
 		code = profiles_want(call, model, profiles, count);

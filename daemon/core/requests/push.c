@@ -151,7 +151,8 @@ static int refinement_make(struct call *call, const struct model *model, const s
 		                  "than refine_offset");
 	if (!model_newest_facts(model, (uint32_t)geometry_profile(model->geometry, enclosure->profile)))
 		return reason_set(&call->reason, STATUS_ENOVERSION,
-				  "profile '%s' has no EMA to refine: load values into the profile first",
+				  "invalid request: the client sent extra precision (refine_bytes) for the EMA '%s' "
+				  "before loading its values: load the values first",
 		                  enclosure->profile);
 	*ret_refinement = (struct refinement){ (uint8_t)bytes, (uint8_t)offset };
 	return 0;
@@ -170,18 +171,21 @@ static int enclosure_make(struct call *call, const struct model *model, struct e
 	if (!enclosure.seeds && request->present & REQUEST_HAS(updates))
 		return reason_set(
 			&call->reason, STATUS_EARGUMENT,
-			"updates= is allowed only when loading values into a profile: name the profile");
+			"updates= is allowed only when loading saved weights into an EMA: name the profile (EMA) to "
+			"load them into, or omit updates=");
 	if (enclosure.seeds) {
 		code = profile_name_check(request->profile.bytes, request->profile.count, &call->reason);
 		if (!code)
 			code = text_copy(request->profile, enclosure.profile, sizeof enclosure.profile);
 		index = code ? -1 : geometry_profile(model->geometry, enclosure.profile);
 		if (!code && index < 0)
-			code = reason_set(&call->reason, STATUS_ENOPROFILE, "model '%s' has no profile '%s'",
+			code = reason_set(&call->reason, STATUS_ENOPROFILE,
+			                  "model '%s' has no profile '%s': 'emactl show' lists the model's profiles "
+			                  "(EMAs)",
 			                  model->name, enclosure.profile);
 		if (!code && model_newest_facts(model, (uint32_t)index))
 			code = rights_check_discard(call, model->name, &model->facts.owner,
-			                            "loading values would replace the EMA");
+			                            "loading saved weights would replace the EMA");
 		enclosure.updates = request->updates;
 	}
 	if (!code && request->present & REQUEST_HAS(refine_bytes))
@@ -308,8 +312,8 @@ static int push_take(struct call *call, struct model *model, uint32_t rank, cons
 	/* The trainer votes on the step when it has been read. Without that vote, half of the average might be of the next step. */
 	if (call->request->present & REQUEST_HAS(ballot) && !facts_are_voted_on(&model->facts, call->request->ballot))
 		code = reason_set(&call->reason, STATUS_EARGUMENT,
-		                  "this push belongs to another multi-node launch of '%s': the client must send "
-		                  "'voters' first",
+		                  "this update belongs to another multi-node launch of '%s': restart the job on all "
+		                  "nodes (a custom client must send 'voters' first)",
 		                  model->name);
 	if (!code && !push->seeds && !(call->request->present & REQUEST_HAS(weight)))
 		code = gap_check(call, model, push->step);
@@ -416,17 +420,19 @@ static int stage_lacks(struct call *call, struct model *model, uint32_t rank, in
 	if (update_awaited_voter(model, &voter, &step))
 		return reason_set(&call->reason, STATUS_EBUSY,
 		                  "all %" PRIu32 " weight buffers of rank %" PRIu32 " of '%s' are in use: step "
-		                  "%" PRIu64 " is waiting for %s to confirm it",
+		                  "%" PRIu64 " is waiting for %s to confirm it; check that the job is running on "
+		                  "every node",
 		                  model->ranks[rank].stages.count, rank, model->name, step, voter.text);
 	if (awaited < 0 || model->facts.coalesces)
 		return reason_set(&call->reason, STATUS_EBUSY,
 		                  "the daemon lags: all %" PRIu32 " weight buffers of rank %" PRIu32 " of '%s' are "
-		                  "full; push less often, or give the daemon more workers",
+		                  "full; update the EMA less often, or give the daemon more workers",
 		                  model->ranks[rank].stages.count, rank, model->name);
 	model->ranks[awaited].trainer.is_late = true;
 	return reason_set(&call->reason, STATUS_EBUSY,
-	                  "rank %" PRId32 " of '%s' is late: it has not pushed step %" PRIu64 ", which rank "
-	                  "%" PRIu32 " waits for; until it pushes again, the other ranks' updates are dropped",
+	                  "rank %" PRId32 " of '%s' is late: it has not sent its weights for step %" PRIu64 ", and "
+	                  "rank %" PRIu32 " is waiting; until the late rank sends weights again, the other ranks' "
+	                  "updates are dropped",
 	                  awaited, model->name, step, rank);
 }
 
@@ -492,17 +498,20 @@ int flush_handle(struct call *call)
 	pending = rank_pending(&model->segments.records[rank], model->stage_count);
 	if (pending > 0 && call->expired && update_awaited_voter(model, &voter, &step))
 		return reason_set(&call->reason, STATUS_ETIMEOUT,
-		                  "step %" PRIu64 " of '%s' is still waiting for %s to confirm it; the EMA is at step "
-		                  "%" PRIu64, step, model->name, voter.text, newest ? newest->step : 0);
+		                  "step %" PRIu64 " of '%s' is still waiting for %s to confirm it; the EMA is at "
+		                  "step %" PRIu64 ". Check that the job is running on every node",
+		                  step, model->name, voter.text, newest ? newest->step : 0);
 	if (pending > 0 && call->expired && awaited >= 0)
 		return reason_set(&call->reason, STATUS_ETIMEOUT,
 		                  "step %" PRIu64 " of '%s' is still waiting for rank %" PRId32 ", which has not "
-		                  "pushed it; the EMA is at step %" PRIu64,
+		                  "sent its weights; the EMA is at step %" PRIu64 ". Check that every rank calls "
+		                  "update()",
 		                  step, model->name, awaited, newest ? newest->step : 0);
 	if (pending > 0 && call->expired)
 		return reason_set(&call->reason, STATUS_ETIMEOUT,
 		                  "timed out with %" PRIu32 " push%s of rank %" PRIu32 " of '%s' still queued; the "
-		                  "EMA is at step %" PRIu64,
+		                  "EMA is at step %" PRIu64 ". The daemon has not averaged those weights yet: use a "
+		                  "longer timeout",
 		                  pending, pending == 1 ? "" : "es", rank, model->name, newest ? newest->step : 0);
 	if (pending > 0) {
 		call->waits = model;

@@ -143,8 +143,8 @@ static int profiles_fit(const struct model *model, const struct wish *wish, stru
 	              profiles_treat_alike(wish->profiles, model->geometry->profiles, wish->profile_count, model->manifest)))
 		return 0;
 	return reason_set(reason, code,
-	                  "%.400s; resume=adapt continues the stored EMA with the new profiles, resume=never starts a "
-	                  "new run",
+	                  "%.400s; resume=adapt continues the stored EMA with the new EMA settings, resume=never "
+	                  "starts a new run",
 	                  difference.text);
 }
 
@@ -190,7 +190,7 @@ static int model_adapt(struct call *call, struct model *model, struct wish *wish
 		return 0;
 	if (drops)
 		code = rights_check_discard(call, model->name, &model->facts.owner,
-		                            "resume=adapt would drop some of the stored tensors or profiles");
+		                            "resume=adapt would drop some of the stored tensors or EMAs");
 	if (code)
 		return code;
 	fits = tensors_fit(model, wish, &difference);

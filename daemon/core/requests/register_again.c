@@ -84,21 +84,22 @@ int average_check(struct call *call, const struct model *model, bool *ret_gives_
 		return 0;
 	if (is_replaced(model, call->request))
 		return reason_set(&call->reason, STATUS_EFENCED,
-		                  "a newer trainer has taken over model '%s', so this trainer can no longer push; to "
-		                  "undo that, stop the newer job and restart this job",
+		                  "a newer trainer has taken over model '%s', so this trainer can no longer update "
+		                  "the EMA; to undo that, stop the newer job and restart this job",
 		                  model->name);
 	if (is_named_by(model, call->request))
 		return 0;
 	if (model_was_registered(model) && !is_newer_than_all(call->service, model, call->request->average_epoch))
 		return reason_set(&call->reason, STATUS_EFENCED,
-		                  "another run has taken the name '%s' while this trainer was disconnected, so it can "
-		                  "no longer push; restart it under another name, or with resume=never",
+		                  "another run has taken the name '%s' while this trainer was disconnected, so the "
+		                  "trainer can no longer update the EMA; restart it under another name, or with "
+		                  "resume=never",
 		                  model->name);
 	if (is_archived(call, model))
 		return reason_set(&call->reason, STATUS_EFENCED,
-		                  "this trainer's run was archived while it was disconnected, and '%s' is another run "
-		                  "now: it can no longer push; 'emactl rollback %s --run %016" PRIx64 "' restores its "
-		                  "run",
+		                  "this trainer's run was archived while it was disconnected, and '%s' is another "
+		                  "run now: the trainer can no longer update the EMA; 'emactl rollback %s --run "
+		                  "%016" PRIx64 "' restores its run",
 		                  model->name, shell_word(model->name).text, call->request->average_id);
 	*ret_gives_way = true;
 	return 0;

@@ -49,7 +49,9 @@ static bool registration_end(struct service *service, struct model *model, uint3
 	rank_vacate(record);
 	for (uint32_t r = 0; model->world > 1 && r < model->world; r++)
 		if (r == rank || trainer_is_gone(&model->ranks[r].trainer))
-			update_drop_incomplete(model, r, "a rank restarted before all ranks had pushed this step",
+			update_drop_incomplete(model, r,
+			                       "a rank restarted before all ranks had sent their weights for this "
+			                       "step",
 			                       &service->counters);
 	/* A waiting registration is handled again whenever its model has changed: so mark the model only if it has. */
 	if (changed)
@@ -105,7 +107,7 @@ static void registration_take(struct call *call, struct model *model, struct wis
 		about.severity = EVENT_WARNING;
 	service_event_about(service, &about,
 	                    "%s: rank %" PRIu32 " of %" PRIu32 " registered (registration %" PRIu64 "), %" PRIu32 " "
-	                    "tensors, %" PRIu64 " bytes per push%s%s",
+	                    "tensors, %" PRIu64 " bytes per update%s%s",
 	                    model->name, wish->rank, model->world, model->segments.records[wish->rank].epoch,
 	                    model->manifest->tensor_count, model->ranks[wish->rank].stages.pieces->stage_bytes,
 	                    standing[0] ? "; " : "", standing);
@@ -232,7 +234,8 @@ static void abandonment_tell(const struct service *service, struct model *model,
 	while (archived_id != 0 && count-- > 0)
 		if (!scores_best_kept(model->facts.scores, best[count].name, &kept) || kept.step != best[count].step)
 			notice_add(&model->notice, NOTICE_LOST,
-			           "the version with the best '%s' so far, step %" PRIu64 ", is not on disk any more",
+			           "the version with the best '%s' so far, step %" PRIu64 ", is not on disk any "
+			           "more, so its weights cannot be loaded",
 			           best[count].name, best[count].step);
 }
 
@@ -361,8 +364,8 @@ static int parts_forget(struct call *call, struct model *model, uint32_t rank)
 		if (!is_of_this_start(&model->ranks[r]))
 			update_forget_pieces(model, r, &call->service->host);
 	service_event(call->service, EVENT_NOTICE, model->name, 0,
-	              "%s: rank %" PRIu32 " registers a different shard: the EMA continues, and the remaining ranks must register "
-	              "again", model->name, rank);
+	              "%s: rank %" PRIu32 " now holds a different shard of the model: the EMA continues, and the "
+	              "remaining ranks must register again", model->name, rank);
 	return 0;
 }
 

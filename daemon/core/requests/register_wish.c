@@ -88,8 +88,8 @@ static int wish_profiles(struct call *call, const struct defaults *defaults, str
 	wish->takes_profiles = !(call->request->present & REQUEST_HAS(profiles));
 	if (wish->takes_profiles && (!defaults || !defaults->profiles[0]))
 		return reason_set(&call->reason, STATUS_EPROFILE,
-		                  "no profiles were given for '%s', and no [model PATTERN] section of emad.conf has "
-		                  "defaults for it: pass one, for example \"ema=yolo\"",
+		                  "no profiles (EMA schedules) were given for '%s', and no [model PATTERN] section "
+		                  "of emad.conf has defaults for it: pass one, for example \"ema=yolo\"",
 		                  wish->name);
 	if (wish->takes_profiles) {
 		int code = defaults_profiles(defaults->profiles, &list, &call->reason);

@@ -100,8 +100,8 @@ static void remote_lease_end(struct service *service, struct remote_lease *lease
 static int remote_lease_revoked(struct call *call, uint64_t number)
 {
 	return reason_set(&call->reason, STATUS_EREVOKED,
-	                  "this view (id %016" PRIx64 ") has expired: an update needed its memory, or it was idle "
-	                  "for %" PRIu64 " ms (keepalive); open a newer version",
+	                  "the EMA version that you were reading (view %016" PRIx64 ") has expired: an update "
+	                  "needed its memory, or it was idle for %" PRIu64 " ms (keepalive); open a newer version",
 	                  number, call->service->settings.keepalive_ms);
 }
 
@@ -313,16 +313,18 @@ static int range_check(struct call *call, const struct fetch *fetch, uint64_t of
 
 	if (offset > lease->region_bytes || count > lease->region_bytes - offset)
 		return reason_set(&call->reason, STATUS_EARGUMENT,
-		                  "cannot read %" PRIu64 " bytes at offset %" PRIu64 ": the EMA has only %" PRIu64,
+		                  "invalid request: cannot read %" PRIu64 " bytes at offset %" PRIu64 ": the EMA "
+		                  "has only %" PRIu64,
 		                  count, offset, lease->region_bytes);
 	if (fetch->wire == RUNS_AS_KEPT)
 		return 0;
 	if (offset < lease->data_offset || !runs_is_boundary(&lease->runs, offset - lease->data_offset) ||
 	    !runs_is_boundary(&lease->runs, offset + count - lease->data_offset))
 		return reason_set(&call->reason, STATUS_EARGUMENT,
-		                  "cannot convert %" PRIu64 " bytes at offset %" PRIu64 " to another dtype: the range "
-		                  "is not aligned to the elements, which start at byte %" PRIu64, count,
-		                  offset, lease->data_offset);
+		                  "invalid request: cannot convert %" PRIu64 " bytes at offset %" PRIu64 " to "
+		                  "another dtype: the range is not aligned to the elements, which start at byte "
+		                  "%" PRIu64,
+		                  count, offset, lease->data_offset);
 	return 0;
 }
 
@@ -345,7 +347,7 @@ static int fetch_measure(struct call *call, struct fetch *fetch)
 		if (count > CHUNK_BYTES_MAX - sum)
 			return reason_set(&call->reason, STATUS_ELIMIT,
 			                  "the request is too large: it asks for %" PRIu64 " bytes in addition to "
-			                  "%" PRIu64 ", and the limit is %d",
+			                  "%" PRIu64 ", and the limit is %d: read in smaller pieces",
 			                  count, sum, CHUNK_BYTES_MAX);
 		code = range_check(call, fetch, offset, count);
 		if (code)

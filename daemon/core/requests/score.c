@@ -50,8 +50,8 @@ static int version_check(struct call *call, const struct model *model)
 	if (request->present & REQUEST_HAS(published_us) && at && at->step == request->step &&
 	    at->published_us != request->published_us && !facts_are_back_at(&model->facts, at->version))
 		return reason_set(&call->reason, STATUS_ENOVERSION,
-				  "step %" PRIu64 " of '%s' was recomputed since it was read, so this score belongs "
-				  "to another version: read and evaluate the step again",
+				  "step %" PRIu64 " of '%s' was trained again after a resume or rollback, so this "
+				  "score belongs to another version: read and evaluate the step again",
 				  request->step, model->name);
 	return 0;
 }
@@ -73,7 +73,7 @@ static int score_make(struct call *call, const struct model *model, char name[SC
 	if (code)
 		return code;
 	if (!(request->present & REQUEST_HAS(value)))
-		return reason_set(&call->reason, STATUS_EARGUMENT, "the score '%s' has no value", name);
+		return reason_set(&call->reason, STATUS_EARGUMENT, "the score '%s' has no value: pass a number", name);
 	*ret_score = (struct score){
 		.name = name,
 		.profile = geometry->profiles[profile].name,
@@ -112,8 +112,9 @@ static int repeated_keep(struct call *call, struct model *model, const struct sc
 		return version_keep(call, model);
 	if (score && is_best)
 		return reason_set(&call->reason, STATUS_ENOVERSION,
-		                  "step %" PRIu64 " of '%s' was repeated; its earlier version is kept, because the "
-		                  "new version does not beat its best score",
+		                  "step %" PRIu64 " of '%s' was repeated after a resume or rollback; its earlier "
+		                  "version is kept on disk, because that version has a best score that the new one "
+		                  "does not beat",
 		                  step, model->name);
 	return 0;
 }

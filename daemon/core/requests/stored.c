@@ -121,7 +121,9 @@ static int earlier_open(struct call *call, struct job_open wanted, struct job_op
 	if (job->status != 0 || job->open.manifest->step != step)
 		return reason_set(&call->reason, job->status == STATUS_ENOPROFILE ? job->status : STATUS_ENOVERSION,
 				  "the checkpoint of step %" PRIu64 " of '%s' cannot be read: %s", step, name,
-				  job->status ? store_job_message(job) : "its manifest.json belongs to another step");
+				  job->status ? store_job_message(job) : "its manifest.json belongs to another "
+				                                         "step; was the checkpoint's directory "
+				                                         "renamed?");
 	*ret_open = (struct job_open *)(uintptr_t)&job->open;
 	return 0;
 }

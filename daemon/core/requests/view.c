@@ -38,7 +38,7 @@ int call_profile(struct call *call, const struct model *model, const struct geom
 		if (strcmp(model->geometry->profiles[p].name, shown) == 0)
 			return reason_set(&call->reason, STATUS_ENOVERSION,
 			                  "profile '%s' of model '%s' has no version yet: its EMA starts with the "
-			                  "next push; available profiles: %s",
+			                  "next update; available profiles: %s",
 			                  shown, model->name, known);
 	return reason_set(&call->reason, STATUS_ENOPROFILE, "model '%s' has no profile '%s'; it has: %s", model->name,
 	                  shown, known);
@@ -48,7 +48,7 @@ static int view_late(struct call *call, const struct model *model, const struct 
 {
 	if (!newest)
 		return reason_set(&call->reason, STATUS_ENOVERSION,
-				  "model '%s' has no averaged version yet: its first push has not been applied",
+				  "model '%s' has no averaged version yet: wait for the trainer's first update",
 				  model->name);
 	return call_step_late(call, model->name, newest->step);
 }

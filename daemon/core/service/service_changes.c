@@ -70,7 +70,8 @@ static void profiles_complete(struct service *service, struct model *model)
 	failure.status = profile_change_complete(model, &service->host, &adopted, &failure.reason);
 	if (!failure.status)
 		return;
-	service_event(service, EVENT_ERROR, model->name, failure.status, "%s: its profiles could not be changed: %s",
+	service_event(service, EVENT_ERROR, model->name, failure.status,
+	              "%s: the model's EMA settings (profiles) could not be changed: %s",
 	              model->name, failure.reason.text[0] ? failure.reason.text : status_text(failure.status));
 	waiting_fail(service, model->id, &failure);
 }

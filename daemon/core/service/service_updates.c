@@ -29,10 +29,10 @@ static void revocation_tell(const struct service *service, const struct model *m
 	};
 
 	service_event_about(service, &about,
-	                    "%s: %" PRIu64 " view%s revoked: an update waited for memory that readers had held for "
-	                    "longer than %" PRIu64 " ms (lease-min); raise slots= or lease-min= in emad.conf to "
-	                    "avoid this",
-	                    model->name, count, count == 1 ? " was" : "s were", service->settings.lease_min_ms);
+	                    "%s: %" PRIu64 " reader%s lost access to an old in-memory copy of the EMA after holding "
+	                    "it for over %" PRIu64 " ms, because an update needed the memory; in emad.conf, raise "
+	                    "lease-min= (that time) or slots= (the number of copies)",
+	                    model->name, count, count == 1 ? "" : "s", service->settings.lease_min_ms);
 }
 
 /* Logs that a step was refused, or some of its tensors. */

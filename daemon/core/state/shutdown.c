@@ -102,7 +102,8 @@ static void rank_tell(const struct service *service, const struct model *model, 
 		                    "%s: step %" PRIu64 " of rank %" PRIu32 " was accepted, but not averaged before "
 		                    "shutdown: %s",
 		                    model->name, stage->step, r,
-		                    lives ? "the next daemon will apply it, or make up for it at the next update"
+		                    lives ? "after its restart the daemon will apply the step, or make up for it at "
+		                            "the next update"
 		                          : "its trainer has exited, so the step is lost unless the shared memory is "
 					    "kept");
 	}

@@ -89,8 +89,9 @@ void plan_restore_run(struct store_plan *plan, uint64_t id, uint64_t *ret_step)
 			make_current(plan, &runs, run->directory);
 	} else {
 		plan->error = reason_set(&plan->reason, STATUS_ENOVERSION,
-					 "run %016" PRIx64 " of '%s' is not on disk any more", id,
-					 plan->job->name);
+					 "run %016" PRIx64 " of '%s' is not on disk any more: 'emactl history' "
+					 "lists the remaining runs",
+					 id, plan->job->name);
 	}
 	run_list_finish(&runs);
 }

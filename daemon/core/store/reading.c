@@ -102,7 +102,8 @@ static int manifest_decode_checked(struct reading *reading, const struct job_fin
 	generation_directory_write(directory.model, in_place);
 	if (code || generation_is_in_place(&reading->manifest, in_place, &reading->checkpoint))
 		return code;
-	return reason_set(reason, STATUS_ECORRUPT, "its manifest.json belongs to another checkpoint");
+	return reason_set(reason, STATUS_ECORRUPT,
+			  "its manifest.json belongs to another checkpoint; was the checkpoint's directory renamed?");
 }
 
 static void found(struct service *service, const struct instant *now, struct model *model, struct store_job *job)

@@ -123,8 +123,9 @@ void scored_forget(struct service *service, struct model *model, uint64_t step)
 		return;
 	cleanup_drop_version(service, model, &version);
 	saved_state_change(model);
-	service_event(service, EVENT_NOTICE, model->name, 0, "%s: step %" PRIu64 " was repeated: its new version and scores replace the "
-	              "earlier ones", model->name, step);
+	service_event(service, EVENT_NOTICE, model->name, 0,
+	              "%s: step %" PRIu64 " was repeated after a resume or rollback: its new version and scores "
+	              "replace the earlier ones", model->name, step);
 }
 
 /* Whether a directory of a version's name cannot be read at the moment. It may be the run's. */

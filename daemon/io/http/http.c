@@ -384,7 +384,8 @@ int http_start(const struct http_options *options, struct http **ret_http, struc
 
 	if (!http || work_queue_start(&files, &http->files) != 0) {
 		free(http);
-		return reason_set(reason, -ENOMEM, "not enough memory for HTTP");
+		return reason_set(reason, -ENOMEM,
+		                  "not enough memory for HTTP: free some memory, and restart the daemon");
 	}
 	http->options = *options;
 	http->peer_next = PEER_DOWNLOAD_FIRST;

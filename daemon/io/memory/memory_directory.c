@@ -157,7 +157,7 @@ static int entry_open(const struct memory_directory *directory, const struct mem
 
 	*ret_fd = -1;
 	if (!memory_segment_identity(name, &segment))
-		reason_set(&detail, 0, "it is not the name of a segment");
+		reason_set(&detail, 0, "its name is not one that emad gives to shared memory files");
 	else if (fstatat(directory->fd, name, &facts, AT_SYMLINK_NOFOLLOW) != 0)
 		reason_set(&detail, 0, "it cannot be accessed: %s", strerror(errno));
 	else if (!S_ISREG(facts.st_mode))

@@ -68,7 +68,9 @@ static int finding_add(struct finding *finding, const char *name, int fd, bool i
 	int code;
 
 	if (!memory_segment_identity(name, &segment)) {
-		say(maker, "'%.200s' was passed by the service manager, but emad does not know it: closing it",
+		say(maker,
+		    "the file descriptor '%.200s' was passed by the service manager, but emad does not know it: "
+		    "closing it",
 		    name);
 		close(fd);
 		return 0;

@@ -224,7 +224,9 @@ static int facts_check(int fd, bool is_sealed, const struct stat *facts, struct 
 	if ((fcntl(fd, F_GETFL) & O_ACCMODE) != O_RDWR)
 		return reason_set(reason, STATUS_ECORRUPT, "it is not open for reading and writing");
 	if (is_sealed && (seals < 0 || (seals & SEALS) != SEALS))
-		return reason_set(reason, STATUS_ECORRUPT, "its size is not sealed (seals %#x, and %#x are needed)",
+		return reason_set(reason, STATUS_ECORRUPT,
+		                  "its size is not sealed (seals %#x, and %#x are needed), so another process could "
+		                  "resize it",
 		                  (unsigned)(seals < 0 ? 0 : seals), (unsigned)SEALS);
 	return 0;
 }

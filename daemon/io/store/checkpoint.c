@@ -49,7 +49,8 @@ static int checkpoint_open(const struct files_place *place, int model, struct st
 
 	if (files_run_id_read(place, model, &job->save.name, &there, &ignored) == 0 && there != job->save.run.id)
 		return reason_set(&job->reason, -ENOENT,
-				  "this run's checkpoint is gone: another run with the same name has replaced it");
+				  "this run's checkpoint is gone: another run with the same name has replaced it; "
+				  "give each job its own name");
 	generation_name_write(&job->save.name, name);
 	return files_directory_open_in(place, model, name, false, ret_directory, &job->reason);
 }

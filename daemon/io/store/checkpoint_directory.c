@@ -180,18 +180,18 @@ int files_manifest_replace(const struct files_place *place, int directory, const
 	files_temporary_name(place, FILES_MANIFEST, temporary);
 	/* A crash may have left a new manifest half-written. */
 	if (calls->unlinkat(directory, temporary, 0) != 0 && errno != ENOENT)
-		return files_failed(place, reason, "removing the incomplete checkpoint", temporary);
+		return files_failed(place, reason, "cannot remove the incomplete checkpoint", temporary);
 	code = files_file_write(place, directory, temporary, &content, reason);
 	if (!code)
 		code = files_claim_check(place, reason);
 	if (!code && calls->renameat(directory, temporary, directory, FILES_MANIFEST) != 0)
-		code = files_failed(place, reason, "renaming", FILES_MANIFEST);
+		code = files_failed(place, reason, "cannot rename", FILES_MANIFEST);
 	if (code) {
 		(void)calls->unlinkat(directory, temporary, 0);
 		return files_claim_check(place, reason) != 0 ? STATUS_EBUSY : code;
 	}
 	if (files_synchronise(place, directory) != 0)
-		return files_failed(place, reason, "syncing the directory of", FILES_MANIFEST);
+		return files_failed(place, reason, "cannot sync the directory of", FILES_MANIFEST);
 	return 0;
 }
 
@@ -325,12 +325,12 @@ int files_checkpoint_mark(const struct files_place *place, int parent, const str
 		if (mark >= 0)
 			place->calls->close(mark);
 		else
-			code = files_failed(place, reason, "making", FILES_MARK);
+			code = files_failed(place, reason, "cannot create", FILES_MARK);
 	} else if (place->calls->unlinkat(directory, FILES_MARK, 0) != 0 && errno != ENOENT) {
-		code = files_failed(place, reason, "removing", FILES_MARK);
+		code = files_failed(place, reason, "cannot remove", FILES_MARK);
 	}
 	if (!code && files_synchronise(place, directory) != 0)
-		code = files_failed(place, reason, "syncing the directory of", FILES_MARK);
+		code = files_failed(place, reason, "cannot sync the directory of", FILES_MARK);
 	place->calls->close(directory);
 	return code;
 }

@@ -23,7 +23,7 @@ int files_checkpoint_displace(const struct files_place *place, int directory, co
 	snprintf(aside, sizeof aside, "%.*s.old-%" PRIu64, GENERATION_NAME_BYTES - 1, name + (name[0] == '.'),
 		 wall_us / 1000000);
 	if (files_name_aside(place, directory, name, aside) != 0)
-		return files_failed(place, reason, "renaming an earlier checkpoint to", aside);
+		return files_failed(place, reason, "cannot rename an earlier checkpoint to", aside);
 	return 0;
 }
 
@@ -80,10 +80,10 @@ static int contents_write(const struct files_place *place, int directory, struct
 		const struct file_names names = names_of(&job->save.files[i]);
 
 		if (place->calls->renameat(directory, names.temporary, directory, names.final) != 0)
-			code = files_failed(place, reason, "renaming", names.final);
+			code = files_failed(place, reason, "cannot rename", names.final);
 	}
 	if (!code && files_synchronise(place, directory) != 0)
-		code = files_failed(place, reason, "syncing the directory of", FILES_MANIFEST);
+		code = files_failed(place, reason, "cannot sync the directory of", FILES_MANIFEST);
 	return code;
 }
 
@@ -101,7 +101,7 @@ static int mark_inherit(const struct files_place *place, int directory, const ch
 		return 0;
 	mark = place->calls->openat(inner, FILES_MARK, O_WRONLY | O_CREAT | O_NOFOLLOW | O_CLOEXEC, 0600);
 	if (mark < 0)
-		return files_failed(place, reason, "making", FILES_MARK);
+		return files_failed(place, reason, "cannot create", FILES_MARK);
 	place->calls->close(mark);
 	return 0;
 }
@@ -130,16 +130,16 @@ static int checkpoint_publish(const struct files_place *place, int directory, co
 	if (calls->renameat(directory, temporary, directory, name) == 0)
 		return 0;
 	if (errno != ENOTEMPTY && errno != EEXIST && errno != ENOTDIR)
-		return files_failed(place, reason, "renaming", name);
+		return files_failed(place, reason, "cannot rename", name);
 	if (calls->exchange(directory, temporary, name) == 0) {
 		mark_remove(place, directory, temporary);
 		return files_checkpoint_displace(place, directory, temporary, job->wall_us, reason);
 	}
 	if (errno != EINVAL && errno != ENOSYS && errno != EOPNOTSUPP)
-		return files_failed(place, reason, "exchanging", name);
+		return files_failed(place, reason, "cannot replace", name);
 	code = files_checkpoint_displace(place, directory, name, job->wall_us, reason);
 	if (!code && calls->renameat(directory, temporary, directory, name) != 0)
-		code = files_failed(place, reason, "renaming", name);
+		code = files_failed(place, reason, "cannot rename", name);
 	return code;
 }
 
@@ -157,7 +157,7 @@ int files_checkpoint_write(const struct files_place *place, int directory, struc
 	if (calls->mkdirat(directory, temporary, 0700) != 0 &&
 	    (errno != EEXIST || files_checkpoint_hide(place, directory, temporary, hidden) != 0 ||
 	     calls->mkdirat(directory, temporary, 0700) != 0))
-		return files_failed(place, reason, "making", name);
+		return files_failed(place, reason, "cannot create", name);
 	code = files_directory_open_in(place, directory, temporary, false, &inner, reason);
 	if (!code) {
 		code = mark_inherit(place, directory, name, inner, reason);
@@ -178,7 +178,7 @@ int files_checkpoint_write(const struct files_place *place, int directory, struc
 	if (files_synchronise(place, directory) == 0)
 		return 0;
 	/* Nobody knows whether the checkpoint's name would outlive a power cut, so the checkpoint is removed. */
-	code = files_failed(place, reason, "syncing the directory of", name);
+	code = files_failed(place, reason, "cannot sync the directory of", name);
 	if (files_claim_check(place, &ignored) == 0)
 		(void)files_checkpoint_delete(place, directory, name, &ignored);
 	return code;

@@ -26,7 +26,7 @@ struct deletion {
 static void file_delete(struct deletion *deletion, const char *name)
 {
 	if (deletion->place->calls->unlinkat(deletion->fd, name, 0) != 0 && errno != ENOENT && errno != EISDIR)
-		deletion->error = files_failed(deletion->place, deletion->reason, "removing", name);
+		deletion->error = files_failed(deletion->place, deletion->reason, "cannot remove", name);
 }
 
 /* Whether a file has the name of the profile in its header. A copy or an export has another name. */
@@ -137,7 +137,7 @@ static int directory_delete(const struct files_place *place, int model, const ch
 	if (errno == ENOTEMPTY || errno == EEXIST)
 		return reason_set(reason, -ENOTEMPTY,
 				  "the directory has files that emad has not written, or that are still open");
-	return files_failed(place, reason, "removing", name);
+	return files_failed(place, reason, "cannot remove", name);
 }
 
 static void remainder_report(const char *name, const struct reason *why, struct reason *warning)
@@ -157,7 +157,7 @@ int files_checkpoint_delete(const struct files_place *place, int model, const ch
 	struct reason why = {""};
 
 	if (files_checkpoint_hide(place, model, name, hidden) != 0)
-		return files_failed(place, reason, "removing", name);
+		return files_failed(place, reason, "cannot remove", name);
 	if (contents_delete(place, model, hidden, false, &why) != 0 ||
 	    directory_delete(place, model, hidden, &why) != 0)
 		remainder_report(hidden, &why, reason);

@@ -33,7 +33,7 @@ static int root_synchronise(const struct files_place *place, int root, struct re
 	if (above < 0 && (errno == EACCES || errno == EPERM))
 		return 0;
 	if (above < 0 || files_synchronise(place, above) != 0)
-		code = files_failed(place, reason, "syncing the parent directory of", place->state_dir);
+		code = files_failed(place, reason, "cannot sync the parent directory of", place->state_dir);
 	if (above >= 0)
 		place->calls->close(above);
 	return code;
@@ -46,7 +46,7 @@ static int root_synchronise(const struct files_place *place, int root, struct re
 static int root_furnish(const struct files_place *place, int root, struct reason *reason)
 {
 	if ((place->calls->mkdirat(root, "checkpoints", 0700) != 0 && errno != EEXIST) || files_synchronise(place, root) != 0)
-		return files_failed(place, reason, "making the directory", "checkpoints");
+		return files_failed(place, reason, "cannot create the directory", "checkpoints");
 	return 0;
 }
 
@@ -75,10 +75,10 @@ static int root_open(const struct files_place *place, bool makes, struct reason 
 		return code;
 	made = makes && calls->mkdir(state_dir, 0700) == 0;
 	if (makes && !made && errno != EEXIST)
-		return files_failed(place, reason, "making the state directory", state_dir);
+		return files_failed(place, reason, "cannot create the state directory", state_dir);
 	fd = calls->open(state_dir, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
 	if (fd < 0)
-		return files_failed(place, reason, "opening the state directory", state_dir);
+		return files_failed(place, reason, "cannot open the state directory", state_dir);
 	code = made ? root_claim(place, reason) : 0;
 	if (code)
 		;
@@ -88,7 +88,7 @@ static int root_open(const struct files_place *place, bool makes, struct reason 
 		code = reason_set(reason, -EBUSY, "another emad writes to the state directory '%.200s': give "
 		                  "each its own with --state-dir", state_dir);
 	else
-		code = files_failed(place, reason, "locking the state directory", state_dir);
+		code = files_failed(place, reason, "cannot lock the state directory", state_dir);
 	if (!code && made)
 		code = root_furnish(place, fd, reason);
 	if (code)
@@ -143,15 +143,15 @@ static int open_in(const struct files_place *place, int parent, const char *name
 	if (fd < 0 && errno == ENOENT && makes && (calls->mkdirat(parent, name, 0700) == 0 || errno == EEXIST))
 		fd = calls->openat(parent, name, flags, 0);
 	if (fd < 0)
-		return files_failed(place, reason, "opening the directory", path);
+		return files_failed(place, reason, "cannot open the directory", path);
 	/* Synchronises the name even if it was there: the daemon that made it may have been killed before it did so. */
 	if (calls->fstat(fd, &facts) != 0) {
-		code = files_failed(place, reason, "reading the status of the directory", path);
+		code = files_failed(place, reason, "cannot read the status of the directory", path);
 	} else if (facts.st_uid != geteuid() && !(place->owner && facts.st_uid == *place->owner)) {
 		errno = EPERM;
-		code = files_failed(place, reason, "opening the directory", path);
+		code = files_failed(place, reason, "cannot open the directory", path);
 	} else if (makes && files_synchronise(place, parent) != 0) {
-		code = files_failed(place, reason, "syncing the parent directory of", path);
+		code = files_failed(place, reason, "cannot sync the parent directory of", path);
 	}
 	if (code)
 		calls->close(fd);
@@ -244,7 +244,7 @@ int files_directory_list(const struct files_place *place, int fd, const char *pa
 	const struct dirent *entry;
 
 	if (!stream) {
-		code = files_failed(place, reason, "listing", path);
+		code = files_failed(place, reason, "cannot list", path);
 		if (copy >= 0)
 			calls->close(copy);
 		return code;
@@ -253,7 +253,7 @@ int files_directory_list(const struct files_place *place, int fd, const char *pa
 		if (strcmp(entry->d_name, ".") != 0 && strcmp(entry->d_name, "..") != 0)
 			code = take(context, entry->d_name);
 	if (!code && errno != 0)
-		code = files_failed(place, reason, "listing", path);
+		code = files_failed(place, reason, "cannot list", path);
 	calls->closedir(stream);
 	return code;
 }

@@ -17,7 +17,7 @@ static int synchronise(const struct workspace *workspace, int fd, const char *na
 {
 	if (files_synchronise(workspace->place, fd) == 0)
 		return 0;
-	return files_failed(workspace->place, reason, "syncing the directory of", name);
+	return files_failed(workspace->place, reason, "cannot sync the directory of", name);
 }
 
 /* ---- directories ------------------------------------------------------------------------------------------------- */
@@ -53,7 +53,7 @@ static int directory_rename(struct workspace *workspace, const char *name, const
 	if (calls->renameat(workspace->all, name, workspace->all, target) != 0 &&
 	    (errno != ENOTDIR || !target_free(workspace, target, reason) ||
 	     calls->renameat(workspace->all, name, workspace->all, target) != 0))
-		return files_failed(workspace->place, reason, "renaming", name);
+		return files_failed(workspace->place, reason, "cannot rename", name);
 	return synchronise(workspace, workspace->all, target, reason);
 }
 
@@ -70,7 +70,7 @@ static int directories_exchange(struct workspace *workspace, const struct plan_s
 		return synchronise(workspace, workspace->all, step->target, reason);
 	}
 	if (errno != EINVAL && errno != ENOSYS && errno != EOPNOTSUPP)
-		return files_failed(workspace->place, reason, "exchanging", step->directory);
+		return files_failed(workspace->place, reason, "cannot replace", step->directory);
 	plan_exchange_by_renames(step, renames);
 	for (size_t i = 0; !code && i < 3; i++)
 		code = directory_rename(workspace, renames[i].directory, renames[i].target, reason);
@@ -155,7 +155,7 @@ static int checkpoint_move(struct workspace *workspace, int fd, const char *name
 		return code;
 	store_job_touch(workspace->job, target);
 	if (place->calls->renameat(fd, name, to, name) != 0)
-		code = files_failed(place, reason, "moving the checkpoint", name);
+		code = files_failed(place, reason, "cannot move the checkpoint", name);
 	FAILPOINT("abandoned-moved");
 	if (!code)
 		code = synchronise(workspace, to, name, reason);

@@ -415,7 +415,7 @@ int files_scan_names(const struct files_place *place, struct store_job *job)
 	/* What was found counts as written from now on. An earlier daemon may have been killed before it synchronised
 	 * the names. */
 	if (!code && files_synchronise(place, all.fd) != 0)
-		(void)files_failed(place, &job->reason, "models may be lost in a power failure: syncing",
+		(void)files_failed(place, &job->reason, "models may be lost in a power failure: cannot sync",
 				   "checkpoints");
 	files_directory_close(place, &all);
 	if (scan->count > 0)

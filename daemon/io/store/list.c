@@ -34,7 +34,9 @@ static bool sizes_look(const struct files_place *place, int directory, const str
 		if (found && bytes == summary->files[i].bytes)
 			continue;
 		whole = false;
-		snprintf(at->reason, sizeof at->reason, "%s has %" PRIu64 " bytes, its manifest says %" PRIu64, name, bytes,
+		snprintf(at->reason, sizeof at->reason,
+		         "%s has %" PRIu64 " bytes, its manifest says %" PRIu64 ": the checkpoint is damaged",
+		         name, bytes,
 		         summary->files[i].bytes);
 	}
 	return whole;

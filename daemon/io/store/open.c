@@ -56,7 +56,7 @@ static int file_verify(const struct files_place *place, int fd, const char *name
 	int code;
 
 	if (place->calls->fstat(fd, &file.facts) != 0)
-		return files_failed(place, &job->reason, "looking at", name);
+		return files_failed(place, &job->reason, "cannot inspect", name);
 	if (profile == &job->open.manifest->profiles[job->open.profile_index])
 		job->open.identity = (file.checksum ^ file.facts.st_ino << 1) | 1;
 	if (place->checked && is_checked(place->checked, &file))

@@ -106,7 +106,7 @@ int files_claim_check(const struct files_place *place, struct reason *reason)
 int files_failed(const struct files_place *place, struct reason *reason, const char *what, const char *name)
 {
 	int error = errno;
-	const char *hint = "";
+	const char *hint = "; check the state directory and its disk";
 
 	if (error == ENOSPC || error == EDQUOT)
 		hint = place->space_hint;
@@ -115,7 +115,7 @@ int files_failed(const struct files_place *place, struct reason *reason, const c
 	else if (error == EACCES || error == EPERM)
 		hint = "; the daemon's user must own the state directory (--state-dir) and everything in it";
 	else if (error == ENOTDIR || error == ELOOP)
-		hint = "; a link or a file is in the place of a directory";
+		hint = "; a link or a file is in the place of a directory: move it away";
 	return reason_set(reason, -error, "%s '%.200s': %s%s", what, name, strerror(error), hint);
 }
 

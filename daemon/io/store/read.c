@@ -31,9 +31,9 @@ int files_file_open(const struct files_place *place, int directory, const char *
 	if (fd < 0 && (errno == ENOENT || errno == ELOOP))
 		return reason_set(reason, STATUS_ECORRUPT, "%s is %s", name, errno == ENOENT ? "missing" : "a link");
 	if (fd < 0)
-		return files_failed(place, reason, "opening", name);
+		return files_failed(place, reason, "cannot open", name);
 	if (place->calls->fstat(fd, &facts) != 0)
-		code = files_failed(place, reason, "looking at", name);
+		code = files_failed(place, reason, "cannot inspect", name);
 	else
 		code = S_ISREG(facts.st_mode) ? 0
 		                              : reason_set(reason, STATUS_ECORRUPT, "%s is not a regular file", name);
@@ -62,7 +62,7 @@ int files_bytes_read(const struct files_place *place, int fd, const char *name, 
 		if (count < 0 && errno == EINTR)
 			continue;
 		if (count < 0)
-			return files_failed(place, reason, "reading", name);
+			return files_failed(place, reason, "cannot read", name);
 		if (count == 0)
 			return reason_set(reason, STATUS_ECORRUPT,
 					  "%s is truncated: it ends after %" PRIu64 " of %" PRIu64 " bytes",

@@ -83,7 +83,8 @@ static int read_conclude(const struct files_place *place, int model, const struc
 	verdict = read_judge(code, run_id, found_id);
 	if (verdict == READ_REPLACED)
 		return reason_set(&job->reason, -ENOENT,
-				  "the checkpoint is gone: another run with the same name has replaced it");
+				  "the checkpoint is gone: another run with the same name has replaced it; give "
+				  "each job its own name");
 	if (verdict == READ_QUARANTINE)
 		quarantine(place, model, checkpoint, job);
 	return code;
@@ -153,7 +154,8 @@ static int item_fill(const struct files_place *place, int directory, const struc
 		return code;
 	if (bytes != item->byte_count)
 		code = reason_set(reason, STATUS_ECORRUPT,
-				  "%s has %" PRIu64 " bytes, but the checkpoint's manifest says %" PRIu64,
+				  "%s has %" PRIu64 " bytes, but the checkpoint's manifest says %" PRIu64 ": the "
+				  "file is damaged",
 		                  name, bytes, item->byte_count);
 	if (!code)
 		code = files_average_read(place, fd, name, item, reason);
@@ -169,7 +171,7 @@ static void names_settle(const struct files_place *place, int model, int directo
 {
 	if (files_synchronise(place, directory) != 0 || files_synchronise(place, model) != 0)
 		(void)files_failed(place, &job->reason,
-				   "the checkpoint may be lost in a power failure: syncing the directory of",
+				   "the checkpoint may be lost in a power failure: cannot sync the directory of",
 		                   job->directory);
 }
 

@@ -32,7 +32,9 @@ static int failed(const struct snapshot_directory *directory, const char *what, 
 
 static int synchronise(const struct snapshot_directory *directory)
 {
-	return files_synchronise(directory->workspace->place, directory->fd) == 0 ? 0 : failed(directory, "syncing", directory->name);
+	return files_synchronise(directory->workspace->place, directory->fd) == 0 ? 0 : failed(directory,
+	                                                                                       "cannot sync",
+	                                                                                       directory->name);
 }
 
 static void touch(const struct snapshot_directory *directory)
@@ -109,14 +111,14 @@ static int label_set(const struct snapshot_directory *directory, int parent, con
 
 	if (directory->owner.id != 0) {
 		if (place->calls->renameat(parent, before, parent, label) != 0)
-			return failed(directory, "renaming the label", before);
+			return failed(directory, "cannot rename the label", before);
 	} else {
 		fd = place->calls->openat(parent, label, O_WRONLY | O_CREAT | O_NOFOLLOW | O_NONBLOCK | O_CLOEXEC, 0600);
 		if (fd < 0)
-			return failed(directory, "making the label", label);
+			return failed(directory, "cannot create the label", label);
 		place->calls->close(fd);
 	}
-	return files_synchronise(place, parent) == 0 ? 0 : failed(directory, "syncing the label", label);
+	return files_synchronise(place, parent) == 0 ? 0 : failed(directory, "cannot sync the label", label);
 }
 
 int snapshot_directory_label(struct snapshot_directory *directory, const struct run_identity *owner)
@@ -199,7 +201,7 @@ static int files_move(struct snapshot_directory *from, size_t count, const struc
 	for (; from->steps.count > count; from->steps.count--) {
 		retention_name_write(from->steps.items[from->steps.count - 1].step, name);
 		if (from->workspace->place->calls->renameat(from->fd, name, to->fd, name) != 0)
-			return failed(from, "moving the earlier file", name);
+			return failed(from, "cannot move the earlier file", name);
 	}
 	code = synchronise(to);
 	return code ? code : synchronise(from);
@@ -218,7 +220,7 @@ static int moved_create(const struct snapshot_directory *directory, char ret_nam
 		if (errno != EEXIST)
 			break;
 	}
-	return failed(directory, "making", ret_name);
+	return failed(directory, "cannot create", ret_name);
 }
 
 static void moved_note(struct moved_files *moved, const char *name, size_t count)
@@ -279,7 +281,7 @@ int snapshot_directory_delete(struct snapshot_directory *directory)
 	for (size_t i = 0; !code && i < directory->steps.count; i++) {
 		retention_name_write(directory->steps.items[i].step, name);
 		if (calls->unlinkat(directory->fd, name, 0) != 0 && errno != ENOENT)
-			code = failed(directory, "removing", name);
+			code = failed(directory, "cannot remove", name);
 	}
 	if (!code)
 		code = synchronise(directory);

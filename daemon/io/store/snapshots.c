@@ -101,7 +101,7 @@ static void thin(const struct snapshot_directory *directory, uint64_t step, stru
 		if (directory->workspace->place->calls->unlinkat(directory->fd, name, 0) == 0)
 			thinned_add(&item->thinned, &files[i]);
 		else if (errno != ENOENT)
-			(void)failed(directory, "an earlier file could not be removed,", name);
+			(void)failed(directory, "cannot delete the old snapshot", name);
 	}
 	free(files);
 }
@@ -119,14 +119,14 @@ static int file_write(const struct snapshot_directory *directory, uint64_t step,
 	if (!code)
 		code = files_claim_check(place, directory->reason);
 	if (!code && place->calls->renameat(directory->fd, temporary, directory->fd, name) != 0)
-		code = failed(directory, "renaming", name);
+		code = failed(directory, "cannot rename", name);
 	if (code) {
 		/* If this fails, the file is removed when the directory is next written to. */
 		(void)place->calls->unlinkat(directory->fd, temporary, 0);
 		return files_claim_check(place, directory->reason) != 0 ? STATUS_EBUSY : code;
 	}
 	if (files_synchronise(place, directory->fd) != 0) {
-		code = failed(directory, "syncing the directory of", name);
+		code = failed(directory, "cannot sync the directory of", name);
 		(void)place->calls->unlinkat(directory->fd, name, 0);
 	}
 	return code;

@@ -42,7 +42,7 @@ static bool may_be_direct(const struct files_place *place, const struct files_co
 static int direct_end(struct writer *writer, struct reason *reason)
 {
 	if (writer->place->calls->flags_set(writer->fd, 0) != 0)
-		return files_failed(writer->place, reason, "writing", writer->content->name);
+		return files_failed(writer->place, reason, "cannot write", writer->content->name);
 	writer->direct = false;
 	writer->sent = writer->done;
 	return 0;
@@ -68,7 +68,7 @@ static int bytes_send(struct writer *writer, struct reason *reason)
 	/* This file system cannot do it, and the fsync at the end writes everything. */
 	if (errno == ENOSYS || errno == EINVAL || errno == ESPIPE || errno == EPERM)
 		return 0;
-	return files_failed(writer->place, reason, "writing", writer->content->name);
+	return files_failed(writer->place, reason, "cannot write", writer->content->name);
 }
 
 /* ---- bytes ------------------------------------------------------------------------------------------------------- */
@@ -106,7 +106,7 @@ static int chunk_write(struct writer *writer, struct reason *reason)
 	if (count == 0)
 		errno = EIO;
 	if (count <= 0)
-		return files_failed(place, reason, "writing", content->name);
+		return files_failed(place, reason, "cannot write", content->name);
 	writer->done += (uint64_t)count;
 	if (place->moved_bytes)
 		atomic_fetch_add_explicit(place->moved_bytes, (uint64_t)count, memory_order_relaxed);
@@ -170,11 +170,11 @@ int files_file_write(const struct files_place *place, int directory, const char 
 
 	writer.fd = file_make(&writer, directory, name);
 	if (writer.fd < 0)
-		return files_failed(place, reason, "making", content->name);
+		return files_failed(place, reason, "cannot create", content->name);
 	code = bytes_write(&writer, reason);
 	if (!code && files_synchronise(place, writer.fd) != 0)
-		code = files_failed(place, reason, "syncing", content->name);
+		code = files_failed(place, reason, "cannot sync", content->name);
 	if (place->calls->close(writer.fd) != 0 && !code)
-		code = files_failed(place, reason, "closing", content->name);
+		code = files_failed(place, reason, "cannot close", content->name);
 	return code;
 }

@@ -364,7 +364,7 @@ def test_emactl_stop_ends_no_daemon_whose_averages_do_not_fit_on_the_disk(home: 
     trainer = Trainer(home, "own/net", on_small_disk(home["HOME"] + STATE))
     pid = trainer.found()["pid"]
     refused = subprocess.run([emactl, "stop"], env=home, capture_output=True, text=True, check=False)
-    assert refused.returncode == 74 and "not on disk: own/net: writing" in refused.stderr, refused
+    assert refused.returncode == 74 and "not on disk: own/net: cannot write" in refused.stderr, refused
     assert f"run 'kill {pid}'" in refused.stderr
     os.kill(pid, signal.SIGTERM)
     trainer.kill()

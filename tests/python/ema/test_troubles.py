@@ -182,7 +182,7 @@ def test_whoever_has_lost_the_name_to_another_training_is_told_and_goes_on(daemo
         # The sentence is the daemon's, or the library's if that knows already.
         assert (
             len(said) == 1
-            and re.search("stop the (other|newer) job|can no longer push", said[0])
+            and re.search("stop the (other|newer) job|can no longer update the EMA", said[0])
             and "without this EMA" in said[0]
         )
         with pytest.raises(emad.FencedError):

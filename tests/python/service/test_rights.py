@@ -216,8 +216,8 @@ def check(path, settings):
 
 def test_settings_are_checked_for_what_they_leave_open(tmp_path):
     settings, tokens = tmp_path / "emad.conf", tmp_path / "tokens"
-    assert "everybody who can connect may push" in check(settings, "[access]\nread-users=root\n")[1]
-    assert "may push" not in check(settings, "[access]\nread-users=root\npush-users=root\n")[1]
+    assert "everybody who can connect may train" in check(settings, "[access]\nread-users=root\n")[1]
+    assert "may train" not in check(settings, "[access]\nread-users=root\npush-users=root\n")[1]
     for user, status, sentence in (
         ("root", 0, "'trainer' maps to uid 0"),
         ("nobody-here", 78, "no such user on this host"),

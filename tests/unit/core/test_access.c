@@ -89,7 +89,7 @@ START_TEST(who_may_push_unasked_is_told_where_readers_are_listed)
 
 	ck_assert_ptr_null(access_gap(&rules));
 	rules.users[ACCESS_READ].count = 1;
-	ck_assert_ptr_nonnull(strstr(access_gap(&rules), "everybody who can connect may push"));
+	ck_assert_ptr_nonnull(strstr(access_gap(&rules), "everybody who can connect may train"));
 	rules.groups[ACCESS_PUSH].count = 1;
 	ck_assert_ptr_null(access_gap(&rules));
 }

@@ -253,10 +253,12 @@ START_TEST(a_stage_that_is_not_free_or_not_there_is_refused)
 	push(&record, 2, 10, 1);
 	before = record;
 	ck_assert_int_eq(rank_push(&record, STAGES, NULL, &request, &answer, &reason), STATUS_EARGUMENT);
-	ck_assert_str_eq(reason.text, "staging buffer 1 still holds step 10: request a free one with 'reserve'");
+	ck_assert_str_eq(reason.text, "invalid request: weight buffer 1 still holds step 10; the client must ask for "
+	                              "a free buffer with 'reserve'");
 	request.stage = STAGES;
 	ck_assert_int_eq(rank_push(&record, STAGES, NULL, &request, &answer, &reason), STATUS_EARGUMENT);
-	ck_assert_str_eq(reason.text, "staging buffer 3 does not exist: this rank has 3");
+	ck_assert_str_eq(reason.text, "invalid request: the client named weight buffer 3, which does not exist: this "
+	                              "rank has 3");
 	request.stage = UINT64_MAX;
 	ck_assert_int_eq(rank_push(&record, STAGES, NULL, &request, &answer, NULL), STATUS_EARGUMENT);
 	ck_assert_mem_eq(&record, &before, sizeof record);

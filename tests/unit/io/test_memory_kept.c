@@ -575,7 +575,7 @@ START_TEST(files_that_are_not_ours_stay_and_bad_ones_of_ours_go)
 	close(fd);
 	found = find();
 	ck_assert_uint_eq(found.count, getuid() == 0 ? 0 : 1);
-	says("/precious' is ignored: it is not the name of a segment");
+	says("/precious' is ignored: its name is not one that emad gives to shared memory files");
 	says("emad-0000000000000001' is ignored: it is not a regular file");
 	says("emad-0000000000000002' is ignored: it is not a regular file");
 	says("emad-0000000000000003' is ignored: it is not a regular file");

@@ -132,7 +132,8 @@ START_TEST(the_number_of_tensors_ends_at_its_limit)
 		add_whole(manifest, name, DTYPE_F32, SHAPE(1));
 	}
 	ck_assert_int_eq(manifest_add_tensor(manifest, "one", 3, DTYPE_F32, false, SHAPE(1), &reason), STATUS_ELIMIT);
-	ck_assert_str_eq(reason.text, "the model has more than 250000 tensors");
+	ck_assert_str_eq(reason.text, "the model has more than 250000 tensors, which is emad's limit: split it "
+	                              "between several EMAs");
 	finish(manifest);
 	ck_assert_int_eq(manifest_find(manifest, "t77777"), 77777);
 	manifest_destroy(manifest);
@@ -147,7 +148,8 @@ START_TEST(refuses_a_piece_that_sticks_out)
 	add(manifest, "w", DTYPE_F32, SHAPE(10, 4));
 	ck_assert_int_eq(manifest_add_piece(manifest, BOX(8, 0), BOX(3, 4), &reason), STATUS_EMANIFEST);
 	ck_assert_str_eq(reason.text,
-	                 "tensor 'w': a shard with offset 8 and size 3 is out of range for dimension 0 of size 10");
+	                 "tensor 'w': a shard with offset 8 and size 3 is out of range for dimension 0 of size 10; "
+	                 "check how the tensor is sharded");
 	ck_assert_int_eq(manifest_add_piece(manifest, BOX(0, 5), BOX(1, 0), NULL), STATUS_EMANIFEST);
 	ck_assert_int_eq(manifest_add_piece(manifest, BOX(0, 4), BOX(1, UINT64_MAX), NULL), STATUS_EMANIFEST);
 	ck_assert_int_eq(manifest_add_piece(manifest, BOX(UINT64_MAX, 0), BOX(2, 1), NULL), STATUS_EMANIFEST);
@@ -167,7 +169,7 @@ START_TEST(the_pieces_of_a_tensor_end_at_their_limit)
 	for (uint64_t i = 0; i < TENSOR_PIECE_COUNT_MAX; i++)
 		ck_assert_int_eq(manifest_add_piece(manifest, BOX(i), BOX(1), NULL), 0);
 	ck_assert_int_eq(manifest_add_piece(manifest, BOX(90), BOX(1), &reason), STATUS_ELIMIT);
-	ck_assert_str_eq(reason.text, "tensor 'w' has more than 32 shards on one rank");
+	ck_assert_str_eq(reason.text, "tensor 'w' has more than 32 shards on one rank: use fewer, larger shards");
 	manifest_destroy(manifest);
 }
 END_TEST
@@ -557,11 +559,13 @@ static const struct {
          5,
          {{0, {0, 0}, {5, 2}}, {1, {5, 0}, {3, 4}}, {0, {2, 4}, {6, 2}}, {1, {0, 2}, {2, 4}}, {0, {2, 2}, {3, 2}}},
          ""},
-	{1, 0, {{0}}, "tensor 'w': 48 of 48 elements are held by none of the 1 ranks"},
+	{1, 0, {{0}}, "tensor 'w': 48 of 48 elements are held by none of the 1 ranks; the ranks' shards together "
+	              "must cover the whole tensor"},
 	{2,
          2,
          {{1, {0, 0}, {4, 6}}, {0, {4, 0}, {4, 5}}},
-         "tensor 'w': 4 of 48 elements are held by none of the 2 ranks"},
+         "tensor 'w': 4 of 48 elements are held by none of the 2 ranks; the ranks' shards together must cover the "
+         "whole tensor"},
 	{2,
          2,
          {{0, {0, 0}, {8, 6}}, {1, {7, 5}, {1, 1}}},
@@ -575,7 +579,8 @@ static const struct {
          2,
          {{1, {0, 0}, {4, 6}}, {0, {3, 0}, {4, 6}}},
          "tensor 'w': ranks 0 and 1 overlap: [4,6] at [3,0], and [4,6] at [0,0]; each element must have one owner"},
-	{1, 2, {{0, {0, 0}, {8, 6}}, {0, {1, 1}, {1, 1}}}, "tensor 'w': the shards of rank 0 overlap"},
+	{1, 2, {{0, {0, 0}, {8, 6}}, {0, {1, 1}, {1, 1}}}, "tensor 'w': the shards of rank 0 overlap; each element "
+	                                                   "must be in exactly one shard"},
 };
 
 START_TEST(accepts_tilings_and_names_overlaps_and_gaps)

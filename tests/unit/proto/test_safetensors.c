@@ -305,13 +305,14 @@ START_TEST(believes_no_header_size_beyond_the_file_or_the_limit)
 	ck_assert_int_eq(safetensors_header_bytes(large, UINT64_MAX, &bytes, &reason), STATUS_ECORRUPT);
 	ck_assert_str_eq(reason.text,
 			 "the file is damaged or not safetensors: "
-			 "the header claims 100000001 bytes, at most 100000000 are allowed");
+			 "the header claims 100000001 bytes, at most 100000000 are allowed; download or save it again");
 	ck_assert_int_eq(safetensors_header_bytes((const uint8_t *)"version https", 134, &bytes, &reason), STATUS_ECORRUPT);
 	ck_assert_str_eq(reason.text, "it is not a safetensors file but a pointer of Git LFS: 'git lfs pull' fetches the file itself");
 	ck_assert_int_eq(safetensors_header_bytes(huge, UINT64_MAX, &bytes, NULL), STATUS_ECORRUPT);
 	ck_assert_int_eq(safetensors_header_bytes(two, 9, &bytes, &reason), STATUS_ECORRUPT);
 	ck_assert_str_eq(reason.text,
-			 "the file is truncated or damaged: the header claims 2 bytes, but the file has 9");
+			 "the file is truncated or damaged: the header claims 2 bytes, but the file has 9; download "
+			 "or save it again");
 	ck_assert_int_eq(safetensors_header_bytes(two, 7, &bytes, NULL), STATUS_ECORRUPT);
 	ck_assert_uint_eq(bytes, 5);
 	ck_assert_int_eq(safetensors_header_bytes(two, 10, &bytes, NULL), 0);
@@ -357,7 +358,8 @@ START_TEST(deep_nesting_is_refused_where_it_begins)
 	memcpy(json, "{\"w\":{\"shape\":", strlen("{\"w\":{\"shape\":"));
 	file = file_make(json, DEPTH, 0);
 	ck_assert_int_eq(file_parse(&file, &safetensors, &reason), STATUS_ECORRUPT);
-	ck_assert_str_eq(reason.text, "a whole number expected at byte 15 of the header, found '['");
+	ck_assert_str_eq(reason.text, "the file is damaged (a whole number expected at byte 15 of the header, found "
+	                              "'['): download or save it again");
 	free(file.bytes);
 	free(json);
 }

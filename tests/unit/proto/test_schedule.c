@@ -247,7 +247,7 @@ END_TEST
 
 START_TEST(malformed_specifications_are_refused)
 {
-	char text[SCHEDULE_BYTES_MAX + 2], sentence[64];
+	char text[SCHEDULE_BYTES_MAX + 2], sentence[128];
 	struct schedule schedule;
 
 	assert_refused("yolo:", "has an empty key", false);
@@ -270,8 +270,9 @@ START_TEST(malformed_specifications_are_refused)
 	memset(text, '0', sizeof(text) - 1);
 	memcpy(text, "constant:decay=0.", 17);
 	text[sizeof(text) - 1] = '\0';
-	snprintf(sentence, sizeof(sentence), "the schedule has %d bytes; the limit is %d", SCHEDULE_BYTES_MAX + 1,
-	         SCHEDULE_BYTES_MAX);
+	snprintf(sentence, sizeof(sentence),
+	         "the schedule has %d bytes; the limit is %d: leave out a key, or use fewer digits",
+	         SCHEDULE_BYTES_MAX + 1, SCHEDULE_BYTES_MAX);
 	assert_refused(text, sentence, true);
 	text[SCHEDULE_BYTES_MAX] = '\0';
 	ck_assert_int_eq(schedule_parse(text, &schedule, NULL), 0);

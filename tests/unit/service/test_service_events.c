@@ -78,7 +78,7 @@ START_TEST(tells_that_views_were_revoked)
 	fake_host_wait(&host, 1000);
 	fake_host_expect(&host, number, 0);
 	ck_assert_uint_eq(host.event_count, count + 1);
-	tells(EVENT_VIEWS_REVOKED, 8, "net: 1 view was revoked");
+	tells(EVENT_VIEWS_REVOKED, 8, "net: 1 reader lost access");
 }
 END_TEST
 

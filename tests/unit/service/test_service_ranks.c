@@ -88,7 +88,8 @@ START_TEST(a_rank_that_has_gone_holds_up_nobody)
 	}
 	answer = fake_host_expect(&host, fake_trainer_flush(&trainers[0], 1000), 0);
 	ck_assert_uint_eq(answer->reply.refused, 8);
-	ck_assert_str_eq(answer->refusal, "step 9 was dropped: rank 1 exited without pushing it");
+	ck_assert_str_eq(answer->refusal, "step 9 was dropped: rank 1 exited without sending its weights for that "
+	                                  "step");
 	ck_assert_uint_eq(newest_step(), 1);
 }
 END_TEST
@@ -128,7 +129,8 @@ START_TEST(a_late_rank_is_named_and_waited_for_once)
 	ck_assert_ptr_null(fake_host_answer(&host, number));
 	fake_host_wait(&host, 5000);
 	ck_assert_ptr_nonnull(strstr(fake_host_expect(&host, number, STATUS_EBUSY)->error,
-	                             "rank 1 of 'net' is late: it has not pushed step 1, which rank 0 waits for"));
+	                             "rank 1 of 'net' is late: it has not sent its weights for step 1, and rank 0 is "
+	                             "waiting"));
 	number = fake_trainer_reserve(&trainers[0], 5000);
 	push(0, 3, (uint32_t)fake_host_expect(&host, number, 0)->reply.stage, 1);
 	/* It is back, and waited for again. */
@@ -146,7 +148,8 @@ START_TEST(a_late_rank_is_named_and_waited_for_once)
 	number = fake_trainer_reserve(&trainers[1], 5000);
 	fake_host_wait(&host, 5000);
 	ck_assert_ptr_nonnull(strstr(fake_host_expect(&host, number, STATUS_EBUSY)->error,
-	                             "rank 0 of 'net' is late: it has not pushed step 7, which rank 1 waits for"));
+	                             "rank 0 of 'net' is late: it has not sent its weights for step 7, and rank 1 is "
+	                             "waiting"));
 }
 END_TEST
 

@@ -448,7 +448,7 @@ START_TEST(a_step_that_one_rank_left_out_is_dropped)
 	ck_assert_str_eq(answer->outcome, "incomplete");
 	ck_assert_str_eq(answer->refusal,
 	                 "step 1 of rank 0 was dropped: another rank has advanced to step 2 "
-	                 "without pushing the dropped step");
+	                 "without it; update the EMA at the same steps on every rank");
 	ck_assert_float_eq(fake_average(&host, "net", NULL), 2);
 	ck_assert_uint_eq(counters()->pushes_incomplete, 1);
 }

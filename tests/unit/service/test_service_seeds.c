@@ -179,9 +179,9 @@ START_TEST(ranks_that_contradict_one_another_are_refused)
 		double weights[2];
 		const char *why;
 	} CASES[CONTRADICTION_COUNT] = {
-		{ { NULL, "slow" }, { 0 }, "the ranks did not all load the same profile at this step" },
-		{ { "ema", NULL }, { 0 }, "the ranks did not all load the same profile at this step" },
-		{ { "ema", "slow" }, { 0 }, "the ranks did not all load the same profile at this step" },
+		{ { NULL, "slow" }, { 0 }, "the ranks did not all load the same EMA at this step" },
+		{ { "ema", NULL }, { 0 }, "the ranks did not all load the same EMA at this step" },
+		{ { "ema", "slow" }, { 0 }, "the ranks did not all load the same EMA at this step" },
 		{ { NULL }, { 0.5, 0.6 }, "the ranks passed different values of weight=, which" },
 		{ { NULL }, { 0, 0.6 }, "the ranks passed different values of weight=, which" },
 	};

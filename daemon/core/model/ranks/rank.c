@@ -55,7 +55,8 @@ int rank_holds(const struct rank_record *record, uint64_t client, uint64_t epoch
 		return 0;
 	if (record->epoch == 0)
 		return reason_set(reason, STATUS_ENOMODEL,
-		                  "this rank is not registered with the model's current run: register it again");
+		                  "this rank is not registered with the model's current run: register it again, by "
+		                  "recreating the EMA or restarting the job");
 	if (!rank_is_held(record))
 		return reason_set(reason, STATUS_EFENCED,
 		                  "a newer trainer is taking over this rank from this trainer (registration "
@@ -160,12 +161,13 @@ int rank_push(struct rank_record *record, uint32_t stage_count, const uint64_t *
 	}
 	if (push->stage >= stage_count)
 		return reason_set(reason, STATUS_EARGUMENT,
-		                  "staging buffer %" PRIu64 " does not exist: this rank has %" PRIu32,
+		                  "invalid request: the client named weight buffer %" PRIu64 ", which does not "
+		                  "exist: this rank has %" PRIu32,
 		                  push->stage, stage_count);
 	if (stage_state(&record->stages[push->stage]) != STAGE_FREE)
 		return reason_set(reason, STATUS_EARGUMENT,
-		                  "staging buffer %" PRIu64 " still holds step %" PRIu64 ": request a free one with "
-		                  "'reserve'",
+		                  "invalid request: weight buffer %" PRIu64 " still holds step %" PRIu64 "; the "
+		                  "client must ask for a free buffer with 'reserve'",
 		                  push->stage, record->stages[push->stage].step);
 	*ret_answer = (struct answer){ .sequence = push->sequence, .step = push->step, .stage = (uint32_t)push->stage };
 	if (!push->seeds && newest_accepted(record, stage_count, newest_step, &accepted_step) &&
@@ -176,8 +178,8 @@ int rank_push(struct rank_record *record, uint32_t stage_count, const uint64_t *
 	}
 	if (push->sequence < push->sequence_min)
 		return reason_set(reason, STATUS_ETIMEOUT,
-		                  "push %" PRIu64 " of step %" PRIu64 " is ignored, because it arrived after the "
-		                  "trainer's later request %" PRIu64,
+		                  "update request %" PRIu64 " (step %" PRIu64 ") is ignored, because it was delayed "
+		                  "and arrived after the trainer's later request %" PRIu64,
 		                  push->sequence, push->step, push->sequence_min);
 	ret_answer->outcome = OUTCOME_ACCEPTED;
 	stage = &record->stages[push->stage];

@@ -503,8 +503,9 @@ enum update_result update_count_votes(struct model *model, const struct host *ho
 			return UPDATE_READ;
 		}
 		reason_set(reason, STATUS_EREFUSED,
-		           "step %" PRIu64 " was dropped: its trainers exited before %s had confirmed it", step,
-		           voter_name(model, voter).text);
+		           "step %" PRIu64 " was dropped: its trainers exited before %s had confirmed it, so the "
+		           "EMA does not include that step",
+		           step, voter_name(model, voter).text);
 		break;
 	case VOTES_REFUSED:
 		if (!model->votes.refusal.text[0]) {

@@ -44,7 +44,7 @@ static void drop_incomplete(struct model *model, const struct rank_next *next, s
 
 	reason_set(&model->ranks[next->rank].trainer.refusal, STATUS_EREFUSED,
 	           "step %" PRIu64 " of rank %" PRIu32 " was dropped: another rank has advanced to step %" PRIu64 " "
-	           "without pushing the dropped step",
+	           "without it; update the EMA at the same steps on every rank",
 	           step, next->rank, next->step);
 	drop(model, next->rank, stage, counters);
 }
@@ -109,13 +109,13 @@ static const char *contradiction_find(const struct model *model, const struct ra
 		const struct enclosure *other = &model->ranks[r].enclosures[next->stages[r]];
 
 		if (first->seeds != other->seeds || strcmp(first->profile, other->profile) != 0)
-			return "the ranks did not all load the same profile at this step: load the EMA's state on "
-			       "every rank";
+			return "the ranks did not all load the same EMA at this step: load the EMA's state on every "
+			       "rank";
 		if (first->weight != other->weight)
 			return "the ranks passed different values of weight=, which must be the same on all ranks";
 	}
 	if (first->seeds && geometry_profile(model->geometry, first->profile) < 0)
-		return "the profile that the values were to be loaded into has been removed";
+		return "the EMA (profile) that the saved weights were being loaded into has been removed";
 	return NULL;
 }
 
@@ -219,7 +219,7 @@ void update_give_up(struct model *model, uint32_t rank, uint32_t awaited, struct
 
 	reason_set(&model->ranks[rank].trainer.refusal, STATUS_EREFUSED,
 	           "step %" PRIu64 " was dropped: rank %" PRIu32 " %s", record->stages[oldest].step, awaited,
-	           trainer_has_left(&model->ranks[awaited].trainer) ? "exited without pushing it"
-	                                                            : "did not push it in time");
+	           trainer_has_left(&model->ranks[awaited].trainer) ? "exited without sending its weights for that step"
+	                                                            : "did not send its weights for that step in time");
 	drop(model, rank, (uint32_t)oldest, counters);
 }

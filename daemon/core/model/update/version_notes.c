@@ -55,7 +55,8 @@ int version_notes_read(struct model *model, struct reason *reason)
 	if (notes->checksum != checksum_of(notes, geometry->manifest->tensor_count) ||
 	    notes->metadata_bytes > METADATA_BYTES_MAX)
 		return reason_set(reason, STATUS_ECORRUPT,
-		                  "the metadata of EMA version %" PRIu64 " is damaged in shared memory",
+		                  "the metadata of EMA version %" PRIu64 " is damaged in shared memory, so that "
+		                  "version cannot be used",
 		                  slot->version);
 	if (notes->metadata_bytes > 0) {
 		metadata = strndup(notes->metadata, notes->metadata_bytes);

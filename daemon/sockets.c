@@ -132,8 +132,8 @@ static int network_start(struct daemon *daemon, struct reason *reason)
 			return code;
 		if (does_without)
 			snprintf(daemon->unreachable, sizeof daemon->unreachable,
-			         "other hosts cannot reach the daemon, because %s is in use: stop the program that "
-			         "uses that port, or choose another port", url);
+			         "other hosts cannot reach the daemon, because %s is in use: choose another port",
+			         url);
 		if (does_without)
 			snprintf(text, sizeof text, "%s: other hosts cannot reach this daemon there, and it continues without that "
 			         "address", reason->text);

@@ -132,7 +132,7 @@ static int network_start(struct daemon *daemon, struct reason *reason)
 			return code;
 		if (does_without)
 			snprintf(daemon->unreachable, sizeof daemon->unreachable,
-			         "other hosts cannot reach the daemon, because %s is in use: choose another port",
+			         "other hosts cannot reach the daemon, because %.200s is in use: use another port",
 			         url);
 		if (does_without)
 			snprintf(text, sizeof text, "%s: other hosts cannot reach this daemon there, and it continues without that "

@@ -6,7 +6,6 @@
 #include "client/emactl/commands/scores_csv.h"
 #include "client/emactl/explain/plot.h"
 #include "client/emactl/requests/ask.h"
-#include "client/emactl/requests/whole_runs.h"
 #include "client/emactl/terminal/format_number.h"
 #include "proto/util/shell_word.h"
 #include "proto/wire/limits.h"
@@ -218,7 +217,7 @@ static int scores_run(struct emactl *emactl)
 	if (emactl->values[SCORES_CSV] && emactl->is_json)
 		return output_error(emactl, EMAD_EARGUMENT, "choose either --csv or --json");
 	emactl->directory = emactl->values[SCORES_FROM];
-	status = ask_model_json(emactl, whole_runs_scores, emactl->arguments[0], &answer);
+	status = ask_model_json(emactl, ask_scores, emactl->arguments[0], &answer);
 	if (status)
 		return status;
 	status = scores_print(emactl, json_object_get(answer, "scores"));

@@ -4,10 +4,11 @@
 #include "client/emactl/requests/ask.h"
 
 #include "client/connection/client.h"
+#include "client/connection/error.h"
 #include "client/connection/nodes.h"
 #include "client/connection/own_daemon.h"
 #include "client/connection/state_directory.h"
-#include "client/emactl/requests/whole_runs.h"
+#include "client/stored/stored_run.h"
 #include "proto/system/user_settings.h"
 
 #include <stdio.h>
@@ -47,6 +48,19 @@ int ask_connect(const struct emactl *emactl, struct emad_client **ret_client)
 	return code ? output_library_error(emactl, code) : 0;
 }
 
+int ask_scores(struct emad_client *client, const char *model, int timeout_ms, char **ret_json)
+{
+	struct reason reason = {""};
+	char *directory = NULL;
+	int code = emad_run_directory(client, model, timeout_ms, &directory);
+
+	if (!directory)
+		return code ? code : emad_scores_json(client, model, timeout_ms, ret_json);
+	code = stored_report(directory, model, ret_json, &reason);
+	emad_free(directory);
+	return error_report(code, &reason);
+}
+
 /* Connects, asks one of the two questions, and parses the answer. */
 static int answer_get(const struct emactl *emactl, ask_question *question, ask_model_question *about, const char *model,
                       json_t **ret_answer)
@@ -60,7 +74,7 @@ static int answer_get(const struct emactl *emactl, ask_question *question, ask_m
 	if (status)
 		return status;
 	/* Any other answer would be that of the first daemon alone. */
-	if (client->node_count > 0 && about != whole_runs_scores) {
+	if (client->node_count > 0 && about != ask_scores) {
 		code = nodes_refuse(client, &reason);
 		status = output_error(emactl, code, "%s", reason.text);
 	} else {

@@ -28,3 +28,6 @@ int ask_model_json(const struct emactl *emactl, ask_model_question *question, co
  * cannot be had. Prints nothing. The caller calls json_decref.
  */
 json_t *ask_model_row(const struct emactl *emactl, struct emad_client *client, const char *model);
+
+/* Works like emad_scores_json, but includes the scores that the other nodes have stored. */
+int ask_scores(struct emad_client *client, const char *model, int timeout_ms, char **ret_json);

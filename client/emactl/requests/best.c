@@ -4,7 +4,7 @@
 #include "client/emactl/requests/best.h"
 
 #include "client/emactl/requests/fields.h"
-#include "client/emactl/requests/whole_runs.h"
+#include "client/emactl/requests/ask.h"
 #include "proto/util/shell_word.h"
 
 #include <stdio.h>
@@ -12,7 +12,7 @@
 int best_find(const struct emactl *emactl, struct emad_client *client, const char *model, const char *name, struct best *ret_best)
 {
 	char *json = NULL;
-	int code = whole_runs_scores(client, model, emactl->timeout_ms, &json), status = 0;
+	int code = ask_scores(client, model, emactl->timeout_ms, &json), status = 0;
 	const char *kept, *profile, *fallback;
 	json_error_t complaint;
 	json_t *answer, *best;

@@ -146,19 +146,6 @@ int whole_runs_list(struct emad_client *client, const char *only, int timeout_ms
 
 /* ---- reading ----------------------------------------------------------------------------------------------------- */
 
-int whole_runs_scores(struct emad_client *client, const char *model, int timeout_ms, char **ret_json)
-{
-	struct reason reason = {""};
-	char *directory = NULL;
-	int code = emad_run_directory(client, model, timeout_ms, &directory);
-
-	if (!directory)
-		return code ? code : emad_scores_json(client, model, timeout_ms, ret_json);
-	code = stored_report(directory, model, ret_json, &reason);
-	free(directory);
-	return error_report(code, &reason);
-}
-
 static bool daemon_has_whole(const struct emactl *emactl, struct emad_client *client, const char *model)
 {
 	static const char *const none[1];

@@ -11,9 +11,6 @@
  */
 int whole_runs_list(struct emad_client *client, const char *only, int timeout_ms, char **ret_json);
 
-/* Works like emad_scores_json, but includes the scores that the other nodes have stored. */
-int whole_runs_scores(struct emad_client *client, const char *model, int timeout_ms, char **ret_json);
-
 /*
  * Replaces *client with a client that reads the state directories, if the daemon has only one shard of the version.
  * Returns 0, or prints an error and returns an exit status.

@@ -68,11 +68,11 @@ def find_repaired(plan: Plan, clients: Clients, model: str, latest: int | None) 
 def reshard(plan: Plan, clients: Clients, model: str, found: StoredShards) -> None:
     """Gives each node's daemon the shard that it needs, at `found.step`. All ranks must call it."""
 
-    def roll_back() -> None:
+    def return_to_common_step() -> None:
         for number in clients.keys() & found.ahead:
             roll_back(clients[number], model, found.step)
 
-    plan.together(roll_back, "roll its shard of the EMA back")
+    plan.together(return_to_common_step, "roll its shard of the EMA back")
     if not found.is_in_place:
         sources = found.sources.items()
         warn_differences(model, [Standing(plan.node_of(at), one.step, one.updates, one.steps) for at, one in sources])

@@ -96,7 +96,7 @@ def test_what_has_no_room_is_refused_before_it_is_read(emactl, tmp_path):
     finally:
         daemon.kill()
     assert done.returncode == 71
-    assert "needs at least 24.0 GiB for it, and 64.0 MiB of its memory are left" in done.stderr
+    assert "needs at least 24.0 GiB for this file, but only 64.0 MiB of its memory are left" in done.stderr
 
 
 class Runs:

@@ -68,8 +68,8 @@ static enum priority priority_of(const char *path, const char *at, size_t digits
 }
 
 /*
- * Orders paths by their whole numbers: "step-800" comes before "step-1000". Numbers of equal priority count from left to
- * right. *ret_is_alike: the paths differ in numbers alone.
+ * Orders paths by their whole numbers: "step-800" comes before "step-1000". Numbers of equal priority count from left
+ * to right. *ret_is_alike: the paths differ in numbers alone.
  */
 static int paths_compare(const char *a, const char *b, bool *ret_is_alike)
 {
@@ -157,8 +157,8 @@ static int by_path(const void *left, const void *right)
 }
 
 /*
- * Sorts the checkpoints, oldest first, by their steps or the numbers in their paths. Returns whether the files have steps, or
- * were given in another order.
+ * Sorts the checkpoints, oldest first, by their steps or the numbers in their paths. Returns whether the files have
+ * steps, or were given in another order.
  */
 static bool parts_sort(struct parts *parts)
 {
@@ -193,7 +193,8 @@ static const char *ratio_of(const struct emad_merge_options *options)
 {
 	const size_t bytes = strlen(MERGE_RATIO_PREFIX);
 
-	return options->shape && strncmp(options->shape, MERGE_RATIO_PREFIX, bytes) == 0 ? options->shape + bytes : NULL;
+	return options->shape && strncmp(options->shape, MERGE_RATIO_PREFIX, bytes) == 0 ? options->shape + bytes
+											 : NULL;
 }
 
 /* Weighs the parts by a list such as "3,1". They must still be in the order in which they were given. */
@@ -206,7 +207,7 @@ static int ratio_apply(struct parts *parts, const char *list, struct reason *rea
 		count += *at == ',';
 	if (count != parts->count)
 		return reason_set(reason, STATUS_EARGUMENT, "pass one weight for each checkpoint: expected %u, got %zu",
-		                  parts->count, count);
+				  parts->count, count);
 	for (uint32_t i = 0; i < parts->count; i++) {
 		const char *begin = list + strspn(list, " ");
 		const size_t bytes = strcspn(begin, ",");
@@ -218,7 +219,8 @@ static int ratio_apply(struct parts *parts, const char *list, struct reason *rea
 		is_number = bytes < sizeof(text) && number_parse(text, weight) && isfinite(*weight);
 		if (!is_number || *weight < 0)
 			return reason_set(reason, STATUS_EARGUMENT,
-			                  "'%.40s' is not a valid weight: pass numbers of 0 or more, such as 3,1", text);
+					  "'%.40s' is not a valid weight: pass numbers of 0 or more, such as 3,1",
+					  text);
 		total += (long double)*weight;
 		list = begin + bytes + 1;
 	}
@@ -236,15 +238,15 @@ static int shape_read(const struct emad_merge_options *options, enum merge_shape
 	if (merge_shape_parse(shape, ret_shape))
 		return 0;
 	return reason_set(reason, STATUS_EARGUMENT,
-			  "the weighting shape '%.40s' is not one of linear, minus-sqrt, uniform",
-			  shape);
+			  "the weighting shape '%.40s' is not one of linear, minus-sqrt, uniform", shape);
 }
 
 static int options_check(const char *const *paths, size_t path_count, const struct emad_merge_options *options,
-                         struct reason *reason)
+			 struct reason *reason)
 {
 	const struct sum_request request = {
-		.profile = options->profile ? options->profile : "merged", .dtype = options->dtype,
+		.profile = options->profile ? options->profile : "merged",
+		.dtype = options->dtype,
 	};
 	enum merge_shape shape;
 	int code;
@@ -261,15 +263,22 @@ static int options_check(const char *const *paths, size_t path_count, const stru
 
 /* As merge_parts, after a ratio has been applied. */
 static int parts_sum(struct parts *parts, struct merge_output output, const struct emad_merge_options *options,
-                     struct emad_sum **ret_sum, struct reason *reason)
+		     struct emad_sum **ret_sum, struct reason *reason)
 {
 	const bool is_by_step = parts_sort(parts);
 	char schedule[SCHEDULE_BYTES];
 	const struct sum_request request = {
-		.parts = parts, .newest = parts->count - 1, .twin = UINT32_MAX, .schedule = schedule,
-		.profile = options->profile ? options->profile : "merged", .dtype = options->dtype,
-		.error = (double)NAN, .open_files_max = options->open_files_max, .progress = options->progress,
-		.context = options->context, .write = output.write,
+		.parts = parts,
+		.newest = parts->count - 1,
+		.twin = UINT32_MAX,
+		.schedule = schedule,
+		.profile = options->profile ? options->profile : "merged",
+		.dtype = options->dtype,
+		.error = (double)NAN,
+		.open_files_max = options->open_files_max,
+		.progress = options->progress,
+		.context = options->context,
+		.write = output.write,
 	};
 	enum merge_shape shape;
 	int code = shape_read(options, &shape, reason);
@@ -280,7 +289,7 @@ static int parts_sum(struct parts *parts, struct merge_output output, const stru
 		code = parts_weigh(parts, shape);
 	merge_check_repeats(parts);
 	snprintf(schedule, sizeof(schedule), "merge:shape=%s,n=%u",
-	         ratio_of(options) ? MERGE_RATIO_NAME : merge_shape_name(shape), parts->count);
+		 ratio_of(options) ? MERGE_RATIO_NAME : merge_shape_name(shape), parts->count);
 	if (code == 0)
 		code = sum_make(&request, output.path, ret_sum, reason);
 	if (code == 0 && ret_sum)
@@ -289,7 +298,7 @@ static int parts_sum(struct parts *parts, struct merge_output output, const stru
 }
 
 int merge_parts(struct parts *parts, struct merge_output output, const struct emad_merge_options *options,
-                struct emad_sum **ret_sum, struct reason *reason)
+		struct emad_sum **ret_sum, struct reason *reason)
 {
 	const int code = ratio_of(options) ? ratio_apply(parts, ratio_of(options), reason) : 0;
 
@@ -311,10 +320,11 @@ static int files_add(struct parts *parts, const char *const *paths, size_t path_
 	for (size_t i = 0; i < path_count && code == 0; i++) {
 		code = parts_add(parts, paths[i], reason);
 		if (code == -EISDIR)
-			reason_set(reason, code,
-			           "%s is a directory: pass the files in it. To merge Hugging Face directories, pass only "
-			           "directories to 'emactl merge'",
-			           input_file_name(paths[i]));
+			reason_set(
+				reason, code,
+				"%s is a directory: pass the files in it. To merge Hugging Face directories, pass only "
+				"directories to 'emactl merge'",
+				input_file_name(paths[i]));
 		if (code == 0)
 			code = merge_check_file(parts, paths[i], is_sampled, reason);
 	}
@@ -322,7 +332,7 @@ static int files_add(struct parts *parts, const char *const *paths, size_t path_
 }
 
 int emad_merge(const char *const *paths, size_t path_count, const char *output,
-               const struct emad_merge_options *options, struct emad_sum **ret_sum)
+	       const struct emad_merge_options *options, struct emad_sum **ret_sum)
 {
 	static const struct emad_merge_options DEFAULTS;
 	struct reason reason = {.text = ""};
@@ -341,7 +351,7 @@ int emad_merge(const char *const *paths, size_t path_count, const char *output,
 }
 
 int emad_merge_plan(const char *const *paths, const uint64_t *steps, size_t path_count, const char *shape,
-                    struct emad_sum **ret_sum)
+		    struct emad_sum **ret_sum)
 {
 	const struct emad_merge_options options = {.shape = shape};
 	struct reason reason = {.text = ""};
@@ -354,7 +364,10 @@ int emad_merge_plan(const char *const *paths, const uint64_t *steps, size_t path
 	}
 	for (uint32_t i = 0; i < path_count && code == 0; i++) {
 		parts.items[parts.count++] = (struct part){
-			.path = strdup(paths[i]), .has_step = steps != NULL, .step = steps ? steps[i] : 0, .given = i,
+			.path = strdup(paths[i]),
+			.has_step = steps != NULL,
+			.step = steps ? steps[i] : 0,
+			.given = i,
 		};
 		code = parts.items[i].path ? 0 : -ENOMEM;
 	}

@@ -181,7 +181,7 @@ START_TEST(unknown_names_are_answered_with_the_nearest_and_all)
 	assert_refused("constant:fork=lerp", "did you mean 'form'?", false);
 	assert_refused("constant:form=muladd",
 	               "form 'muladd' is unknown; did you mean 'mul-add'? known: lerp, mul-add, sub, fused, divide, mul-fused, sub-fused", true);
-	assert_refused("mmengine:decay=0.99", "schedule 'mmengine', which has no key 'decay'", false);
+	assert_refused("mmengine:decay=0.99", "schedule 'mmengine' has no key 'decay'", false);
 }
 END_TEST
 

@@ -274,7 +274,7 @@ static const struct {
 	{{"-x"}, 64, "--help"},
 	{{"--runtime-dir"}, 64, "--help"},
 	{{"start"}, 64, "'start' is not an option"},
-	{{"--slots", "1"}, 64, "--slots=1 is outside 2 to 16"},
+	{{"--slots", "1"}, 64, "--slots=1 is outside the range 2 to 16"},
 	{{"--push-users=no-such-user"}, 64, "there is no user 'no-such-user'"},
 	{{"--json"}, 64, "--print-config"},
 	{{"--check-config", "/tmp/x", "/tmp/y"}, 64, "'/tmp/y' is not an option"},

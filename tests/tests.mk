@@ -87,7 +87,7 @@ left_out_tsan := %/test_crash
 
 unit_jobs := $(unit_programs:%=unit:%)
 integration_jobs := $(filter-out %/test_soak $(left_out_$(BUILD)),$(integration_programs:%=integration:%)) integration:tests/systemd/install.py \
-	$(patsubst %,integration:%,$(filter-out tests/run%.py,$(wildcard tests/*.py)))
+	$(patsubst %,integration:%,$(filter-out tests/run%.py tests/manual_lines.py,$(wildcard tests/*.py)))
 replay_jobs := $(foreach n,$(fuzz_names),replay:$(B)/tests/fuzz/replay_$(n):tests/fuzz/corpus/$(n))
 crash_jobs := crash:$(B)/tests/integration/test_crash \
 	$(failpoint_names:%=crash:$(B)/tests/integration/test_crash:--failpoints:build/failpoints/emad:%)

@@ -67,7 +67,7 @@ def members_of_the_group_may_connect_and_others_not(host):
 
 def the_doctor_sees_what_is_wrong(host):
     report = json.loads(host.run("emactl", "--json", "doctor").stdout)
-    assert report["healthy"] and len(report["checks"]) == 16, report
+    assert report["healthy"] and len(report["checks"]) == 17, report
     texts = {check["name"]: check["text"] for check in report["checks"]}
     assert texts["open files"].startswith("the daemon has ") and texts["state directory"].endswith("/var/lib/emad"), texts
     done = host.run(

@@ -153,5 +153,6 @@ int explain_list(const struct emactl *emactl)
 	}
 	code = table_print(table, stdout, emactl->is_colour);
 	table_destroy(table);
+	output_note(emactl, "the schedule 'raw' is short for constant:decay=0, which keeps the latest weights");
 	return code ? output_error(emactl, code, "not enough memory to print the list") : 0;
 }

@@ -463,7 +463,8 @@ class Client(Connection):
             raise ValueError("every is 0; it must be at least 1")
         if not (profile is None or isinstance(profile, str) or score):
             raise ValueError(
-                "watching several profiles needs score=True: pass it, or give profile= the name of a single EMA"
+                "watch() can follow several EMAs (a list in profile=) only with score=True: pass score=True, or name "
+                "a single EMA"
             )
         until = None if until_step is None else step_number(until_step)
         texts = tensors if tensors is None or isinstance(tensors, str) else list(tensors)

@@ -37,7 +37,9 @@ def lacks_of(metadata: Mapping[str, str], show: Callable[[], Mapping[str, Any]])
     has_no_buffers = bool(specification) and drops_buffers(specification)
     if has_no_buffers or ";drop=" in specification:
         names = [row["name"] for row in show()["tensors"] if row["entries"].get(metadata["emad.profile"]) == "drop"]
-        why = f"the EMA's schedule '{specification}' drops them" + ", because it does not keep buffers" * has_no_buffers
+        why = (
+            f"the EMA's schedule '{specification}' excludes those entries"
+        ) + ", because it does not keep buffers" * has_no_buffers
         found += [{"count": len(names), "first": name, "why": why} for name in names[:1]]
     return list(filter(None, found))
 

@@ -139,8 +139,8 @@ def _version_check(library: ctypes.CDLL, path: str) -> None:
         found = library.emad_release().decode()
     if not found.startswith(INTERFACE + ".") or not all(hasattr(library, name) for name in _abi.PROTOTYPES):
         raise ImportError(
-            f"{path} is libemad {found}, which does not have the functions of this package; install both "
-            "from the same release, or set EMAD_LIBRARY to the package's library"
+            f"{path} is libemad {found}, which lacks functions that this Python package needs; install both from the "
+            "same release, or set EMAD_LIBRARY to the package's library"
         )
 
 

@@ -9,7 +9,10 @@ from typing import NoReturn
 def _become(name: str) -> NoReturn:
     program = Path(__file__).with_name("bin") / name
     if not program.exists():
-        sys.exit(f"{name}: this package was installed without its programs; install the wheel that `make wheel` builds")
+        sys.exit(
+            f"{name}: this package was installed without the emad and emactl executables; install the wheel that "
+            "`make wheel` builds"
+        )
     os.execv(program, [str(program), *sys.argv[1:]])
 
 

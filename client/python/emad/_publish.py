@@ -113,7 +113,9 @@ def _emactl() -> str:
         own.append(here.parents[3] / "build" / os.environ.get("BUILD", "release") / "emactl")
     found = next((str(path) for path in own if path.exists()), None) or shutil.which("emactl")
     if found is None:
-        raise FileNotFoundError("emactl is neither in this package nor on the PATH: install emad's programs")
+        raise FileNotFoundError(
+            "emactl is neither in this package nor on the PATH: install the wheel that `make wheel` builds"
+        )
     return found
 
 

@@ -95,7 +95,8 @@ def announce(names: Sequence[str], remedy: str) -> None:
         _log.info("Judging by the metric's name, %s; pass %s to change that", taken, remedy)
     if unknown:
         warn(
-            f"assuming that higher is better for {unknown}; pass {remedy} to say which version is the best",
+            f"assuming that higher is better for {unknown}; pass {remedy} to say whether lower or higher values are "
+            "better",
             MetricWarning,
         )
 
@@ -129,9 +130,9 @@ def keep(version: Version, is_followed: bool = False) -> Kept:
 def log_best(model: str, name: str, profile: str, chosen: str | None) -> None:
     """Logs which profile achieved a best score. `chosen` is the profile that the caller requested, if any."""
     is_surprise = chosen is None and profile == "raw"
-    text = ", the weights without an EMA" if is_surprise else ""
+    text = ", that is, by the model's raw weights and not by an EMA" if is_surprise else ""
     level = logging.WARNING if is_surprise else logging.INFO
-    _log.log(level, "'%s': The best %s was scored by the profile '%s'%s", model, name, profile, text)
+    _log.log(level, "'%s': The best %s was reached by the weights named '%s'%s", model, name, profile, text)
 
 
 def best_in(scores: Mapping[str, Any], model: str, name: str) -> dict[str, Any]:

@@ -125,7 +125,9 @@ def merge(
     paths = [paths] if isinstance(paths, (str, bytes, os.PathLike)) else list(paths)
     if weights is not None:
         if shape is not None:
-            raise ArgumentError("weights= and shape= both set the checkpoints' shares: pass only one of them")
+            raise ArgumentError(
+                "weights= and shape= both set how much each checkpoint counts in the average: pass only one of them"
+            )
         if isinstance(weights, (str, bytes)):
             raise TypeError(f"weights is {type(weights).__name__}; expected a list of numbers")
         shape = "weights:" + ",".join(repr(float(weight)) for weight in weights)

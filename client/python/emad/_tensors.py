@@ -32,7 +32,7 @@ _PLAIN = {short: long for long, short in _NAMES.items()}
 FLOATS = frozenset(("F64", "F32", "F16", "BF16", "F8_E4M3", "F8_E5M2"))
 _BY_NUMBER = {number: short for short, (number, _) in DTYPES.items()}
 
-_ADAPT = "create a new trainer with resume='adapt' to continue"
+_ADAPT = "if the model has changed on purpose, call Client.trainer() again with resume='adapt'"
 _NOWHERE = ctypes.create_string_buffer(8)  # stands for the memory of empty tensors
 
 
@@ -93,8 +93,9 @@ def is_opaque(tensor: Any) -> bool:
 
 def opaque_error(name: str, tensor: Any) -> TypeError:
     return TypeError(
-        f"tensor '{name}' is a {type(tensor).__name__}, a tensor subclass without plain storage, and cannot be averaged: leave it "
-        "out, or train it as a plain tensor. The classes that take a module skip it if it is frozen with requires_grad_(False)"
+        f"tensor '{name}' is a {type(tensor).__name__}, a tensor subclass without plain storage, and cannot be "
+        "averaged: leave it out, or train it as a plain tensor. ModelEMA skips it if it is frozen with "
+        "requires_grad_(False)"
     )
 
 
@@ -212,10 +213,13 @@ class Source:
         except TypeError as error:
             if not unaveraged_kind(tensor) and not is_complex(tensor):
                 raise
-            raise TypeError(f"{error}; it was registered as {self.dtype} {list(self.shape)}: {_ADAPT}") from None
+            raise TypeError(
+                f"{error}; the EMA was created with this tensor as {self.dtype} {list(self.shape)}: {_ADAPT}"
+            ) from None
         if dtype != self.dtype or shape != self.shape:
             raise ManifestError(
-                f"tensor '{self.name}' is {dtype} {list(shape)}, but was registered as {self.dtype} {list(self.shape)}: "
+                f"tensor '{self.name}' is {dtype} {list(shape)}, but the EMA was created with {self.dtype} "
+                f"{list(self.shape)}: "
                 + _ADAPT
             )
 
@@ -333,8 +337,8 @@ def _torch_check(name: str, tensor: Any) -> None:
     torch = sys.modules["torch"]
     if hasattr(tensor, "to_local"):
         raise TypeError(
-            f"tensor '{name}' is a DTensor: use emad.torch.ModelEMA for sharded models, or push tensor.to_local() and "
-            "pass its offset with pieces="
+            f"tensor '{name}' is a DTensor: use emad.torch.ModelEMA for sharded models, or pass tensor.to_local() and "
+            "give its offset with pieces="
         )
     if is_opaque(tensor):
         raise opaque_error(name, tensor)
@@ -386,12 +390,13 @@ def check_names(sources: "list[Source]", tensors: Dict[str, Any]) -> None:
     for source in sources:
         if source.name not in tensors:
             raise ManifestError(
-                f"tensor '{source.name}' was registered, but is missing from the {len(tensors)} tensors of this "
+                f"tensor '{source.name}' is part of the EMA, but is missing from the {len(tensors)} tensors of this "
                 f"update: {_ADAPT}"
             )
     known = {source.name for source in sources}
     for name in tensors:
         if name not in known:
             raise ManifestError(
-                f"tensor '{name}' is in this update, but is not among the {len(sources)} registered tensors: {_ADAPT}"
+                f"tensor '{name}' is in this update, but is not among the {len(sources)} tensors that the EMA was "
+                f"created with: {_ADAPT}"
             )

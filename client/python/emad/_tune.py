@@ -104,8 +104,8 @@ class Tuned:
             lines.append(f"{trial.std:<8g}{trial.decay:<12.7g}{trial.error:7.1%}  {_value_text(trial)}{mark}")
         if not self.advice:
             lines.append(
-                "All trials have the same value, so no length is recommended. Check that the evaluation uses the "
-                "weights that it gets."
+                "All trials have the same value, so no EMA length is recommended. Check that your evaluation loads "
+                "the weights that emad passes to it."
             )
             return "\n".join([*lines, *self._stored_lines()])
         error = f"error {100 * self.best.error:.1f} %"
@@ -208,8 +208,8 @@ def find_run(client: Connection, export: Callable[..., Any], model: str) -> Run:
         shown = client.show(model)
     if not shown.get("snapshot_dir"):
         raise NoVersionError(
-            f"the daemon keeps no snapshots of '{model}': train with posthoc=1000, or pass their directory as "
-            "snapshots="
+            f"the daemon keeps no snapshots of '{model}': train with posthoc=1000, or pass the directory of existing "
+            "snapshots as snapshots="
         )
     return Run(export, model, _directories(model, shown), shown)
 
@@ -221,8 +221,8 @@ def _directories(model: str, shown: Mapping[str, Any]) -> list[Path]:
         raise error_from(
             -errno.ENOENT,
             "ENOENT",
-            f"this run of '{model}' has no post-hoc snapshots yet: wait for the first, train with posthoc=1000, or "
-            "pass their directory as snapshots=",
+            f"this run of '{model}' has no post-hoc snapshots yet: train with posthoc=1000 and wait for the first "
+            "one, or pass the directory of existing snapshots as snapshots=",
         )
     return [Path(directory) for directory in shown["posthoc_dirs"]]
 
@@ -257,8 +257,8 @@ def search(run: Run, objective: Objective, options: CTuneOptions, output: str | 
             check(library.emad_tune_tell(handle, evaluator.value_of(Path(os.fsdecode(path.value)), title)))
             if resumed and not (resumed := _info(handle).resumed_count):
                 warn(
-                    f"{title}: the value differs from the result saved by the interrupted search. The evaluation has "
-                    "changed, so the search starts afresh"
+                    f"{title}: your evaluation now returns a different value than before the search was interrupted, "
+                    "so the saved trials are discarded and the search starts afresh"
                 , MetricWarning)  # fmt: skip
         info = _info(handle)
         if not info.best:
@@ -272,7 +272,10 @@ def search(run: Run, objective: Objective, options: CTuneOptions, output: str | 
         is_finished = True
         advice = library.emad_tune_advice(handle).decode(errors="replace")
         if not advice:
-            warn("all trials have the same value: check that evaluate() uses the weights that it gets", MetricWarning)
+            warn(
+                "all trials have the same value: check that evaluate() loads the weights that emad passes to it",
+                MetricWarning,
+            )
         tuned = replace(_result(info, bool(options.is_lower_better)), advice=advice, own=own, own_step=own_step)
         return _with_stored(tuned, run, objective.name)
     finally:
@@ -351,7 +354,7 @@ def _with_stored(tuned: Tuned, run: Run, metric: str) -> Tuned:
         parts = _sums.posthoc(run.directories, None, std=tuned.best.std, model=run.model).parts
         nearest = min((part.step for part in parts), key=lambda one: abs(one - step))
         if nearest != tuned.step:
-            advice += f"\nTo tune near that version's step, pass step={nearest} (--step {nearest})."
+            advice += f"\nTo search for the best EMA length near that step, pass step={nearest} (--step {nearest})."
     warn(f"'{run.model}' has {metric}={value:.6g} at step {step}. {advice}", MetricWarning)
     return replace(tuned, stored=stored, stored_advice=advice)
 

@@ -398,9 +398,9 @@ class View(Mapping):
         mark = self._json("emad.attributes", {}).get(MARK, {})
         if mark.get("nodes", 1) > 1:
             raise ManifestError(
-                f"this is one shard of the EMA '{self.model}' (node {mark['node']} of {mark['nodes']}): to read the "
-                "whole model, pass all nodes' daemons to emad.Client([...]), or the parent of their state directories "
-                "as 'dir://PATH' (--from in emactl); to read only this shard, pass part=True"
+                f"this is one shard of the EMA '{self.model}' (node {mark['node']} of {mark['nodes']}). To read the "
+                "whole model, pass all nodes' daemons to emad.Client([...]), or the parent of their state "
+                "directories as 'dir://PATH' (--from in emactl); to read only this shard, pass part=True"
             )
         self._may_be_part = True
 

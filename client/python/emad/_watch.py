@@ -128,8 +128,8 @@ def follow(
             view.close()
             time.sleep(min(left, RETRY_SECONDS))
             raise EmadTimeoutError(
-                f"timed out waiting for a new version of '{model}', after an earlier run was restored under that "
-                "name. Check that training is running, or pass a longer timeout"
+                f"timed out waiting for a new version of '{model}', which was rolled back to an archived run. Check "
+                "that training is running, or pass a longer timeout"
             )
         return view
 
@@ -183,7 +183,7 @@ def _tell_past(daemons: Sequence[Connection], model: str, until_step: Optional[i
     step, is_closed = min(row["step"] for row in rows), all(row.get("closed") for row in rows)
     if is_closed or (until_step is not None and step >= until_step):
         seconds = max(0, round(time.time() - max(row["last_update_us"] for row in rows) / 1e6))
-        text = "the run of '%s' had %s before this watch began: its last update, step %d, was %s ago"
+        text = "the run of '%s' had %s before watch() was called: its last update, step %d, was %s ago"
         age = f"{seconds} s" if seconds < 60 else datetime.timedelta(seconds=seconds)
         how = "finished" if is_closed else "been interrupted" if _is_interrupted(rows) else "ended"
         _log.warning(text, model, how, step, age)
@@ -227,7 +227,7 @@ def _kept_view(
             if _published(versions_of(found)) == _published(versions):
                 return found
             found.close()
-            reason = "training was resumed or rolled back from an earlier step, and has replaced the EMA of this step"
+            reason = "training was resumed or rolled back to an earlier step, so the EMA of this step was replaced"
         except (NoVersionError, NoModelError, EmadTimeoutError) as error:
             reason = str(error)
         except (AwayError, ShutdownError, BusyError, RevokedError):

@@ -243,8 +243,8 @@ def start(
         profile = f"ema={loaded.schedule}"
         if loaded.is_schedule_assumed:
             _log.warning(
-                "the state does not record the EMA's schedule: '%s' is taken, the default of the class that saved "
-                "it. To choose another, pass profile= (--profile)",
+                "the state does not record the EMA's schedule, so emad assumes '%s', the default of the class that "
+                "saved it. To choose another schedule, pass profile= (--profile)",
                 loaded.schedule,
             )
     # loaded.calls belongs to the average's own schedule, which the caller names where the state does not.
@@ -275,9 +275,10 @@ def start(
 def _warn_if_unnamed(loaded: Loaded) -> None:
     if "param.0" in loaded.tensors:
         _log.warning(
-            "the state has no names for its tensors, so they are called param.0, param.1, ... A script that passes "
-            "module= or model_cls= would not match these names, and would start a new EMA. In such a script, call "
-            "load_state_dict() with this state, or import emad.migrate.load(FILE, module=model)"
+            "the state has no names for its tensors, so they are called param.0, param.1, ... A training script that "
+            "passes module= or model_cls= will not resume from these names, and starts a new EMA. To avoid that, "
+            "call load_state_dict() with this state in the script, or name the tensors with emad.migrate.load(FILE, "
+            "module=model)"
         )
 
 
@@ -290,7 +291,8 @@ def _check_finite(tensors: Mapping[str, torch.Tensor], profile: str) -> None:
         if action != "drop" and not is_finite(tensor):
             raise ArgumentError(
                 f"tensor '{name}' holds NaN or infinity, which would spoil every EMA that continues from it. If it is "
-                f"a constant, such as an attention mask, leave it out: profile= (--profile) '{schedule};drop={name}'"
+                "a constant, such as an attention mask, leave it out by passing profile= (--profile) "
+                f"'{schedule};drop={name}'"
             )
 
 
@@ -306,7 +308,9 @@ def _layout(kind: str, more: Sequence[str] = ()) -> Optional[Layout]:
     for layout in LAYOUTS:
         if layout.kind == plain:
             return layout
-    raise ArgumentError(f"the kind {kind!r} is not known; the known kinds are {', '.join(_kinds(more))}")
+    raise ArgumentError(
+        f"the kind {kind!r} is not known; the supported kinds of checkpoint are {', '.join(_kinds(more))}"
+    )
 
 
 def _load_state(state: Any, wanted: _Wanted) -> Loaded:
@@ -346,7 +350,8 @@ def _load_path(path: Path, wanted: _Wanted) -> Loaded:
     if path.is_dir():
         if wanted.layout is not None and wanted.layout.kind != "diffusers":
             raise ArgumentError(
-                f"'{path}' is a directory, but the kind {wanted.kind} needs a file: pass the checkpoint file"
+                f"'{path}' is a directory, but a checkpoint of the kind {wanted.kind} is a file: pass the checkpoint "
+                "file"
             )
         return _load_folder(path, wanted.strip)
     files = weight_files.whole(path)
@@ -443,7 +448,11 @@ def _load_folder(path: Path, strip: str) -> Loaded:
     if not any(path.glob(f"{weight_files.DIFFUSERS}*")):
         is_checkpoint = any(any(path.glob(name)) for name in ("trainer_state.json", "optimizer*", "random_states_*"))
         if is_checkpoint and not strip and loaded.schedule is None and loaded.kind in ("safetensors", "state-dict"):
-            _log.warning("no EMA was found in the checkpoint '%s', so its raw weights, %s, are taken", path, files[0].name)
+            _log.warning(
+                "no EMA was found in the checkpoint '%s', so its raw weights, %s, are loaded instead",
+                path,
+                files[0].name,
+            )
         return loaded
     try:
         configuration = json.loads((path / "config.json").read_text())
@@ -588,7 +597,7 @@ def _describe(loaded: Loaded) -> str:
         "tensors": f"{len(loaded.tensors)} ({elements} elements; {', '.join(dtypes)})",
         "updates": unknown if loaded.updates is None else loaded.updates,
         "step": unknown if loaded.step is None else loaded.step,
-        "schedule": f"{unknown}; the default of its class is {loaded.schedule}"
+        "schedule": f"{unknown}; the EMA class that saved it defaults to {loaded.schedule}"
         if loaded.is_schedule_assumed
         else loaded.schedule or unknown,
     }

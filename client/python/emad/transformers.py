@@ -189,7 +189,8 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # mypy does not see t
         """
         if self.ema is None:
             raise RuntimeError(
-                "the Trainer is not training: its model holds the EMA, and trainer.save_model() saves it"
+                "the callback's save() works only while the Trainer is training. After training the model holds the "
+                "EMA, so call trainer.save_model()"
             )
         path = Path(folder)
         self._update()
@@ -237,7 +238,7 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # mypy does not see t
         if not folder:
             return
         if (stored := _stored_in(folder)) is None:
-            warn(f"{folder} has no EMA, so a new one starts from the weights")
+            warn(f"{folder} has no EMA, so a new one starts from the model's current weights")
         else:
             self.ema.resume(*stored)
 
@@ -338,8 +339,8 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # mypy does not see t
             difference = layout_difference(folder, checkpoint, self.ema.averaged_names) if folder.is_dir() else ""
         if difference and self._layout_warning.take():
             remedy = shlex.join(["emactl", "export", self.ema.name, "--like", str(checkpoint), "-o", "DIR"])
-            text = f"the EMA in {folder} cannot be loaded like its checkpoint, because {difference}"
-            warn(f"{text}. `{remedy}` writes the newest EMA in the checkpoint's layout", UsageWarning)
+            text = f"the EMA in {folder} may not load with from_pretrained(), because {difference}"
+            warn(f"{text}. To export the newest EMA in the checkpoint's format, run `{remedy}`", UsageWarning)
 
     def _warn_of_layout(self, cause: str) -> None:
         text = f"'{_FOLDER}' may not load with from_pretrained(). Load its {_WEIGHTS}"
@@ -404,10 +405,18 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # mypy does not see t
         if not self._trainer.args.should_save:
             return
         if self._has_adapter:
-            with training_goes_on(f"delete {folder} before you resume without the callback", Exception):
+            with training_goes_on(
+                "a Trainer without EMACallback may load the EMA instead of the trained adapter from this checkpoint, "
+                f"so delete {folder} before you resume without the callback",
+                Exception,
+            ):
                 link_raw_adapter(folder)
         elif not self._is_saved_by_trainer:
-            with training_goes_on(f"the tensor names in {folder} may differ from those in the checkpoint", Exception):
+            with training_goes_on(
+                f"the EMA in {folder} may not load with from_pretrained(), because its tensors could not be renamed "
+                "to match the checkpoint",
+                Exception,
+            ):
                 if (folder / _WEIGHTS).exists():
                     on_any_mount(folder, lambda where: convert(where / _WEIGHTS, model, checkpoint))
 
@@ -610,7 +619,7 @@ def _check_private_uses() -> None:
         )
     if STEP not in rewrite_logs({_Tag(STEP): 0}):
         warn(
-            f"with transformers {__version__}, scores from other processes are not logged as 'ema/NAME', but under "
-            "other names: look for NAME in your logger",
+            f"with transformers {__version__}, metrics that other processes record for the EMA are not logged as "
+            "'ema/NAME'. Search your logger for the metric's name to find them",
             UsageWarning,
         )

@@ -80,7 +80,7 @@ def test_whatever_hands_out_a_best_version_names_its_profile(client, daemon, ema
         caplog.clear()
         with client.view(name, best="accuracy", **options) as view:
             assert view.profile == "raw"
-        assert "'raw', the weights without an EMA" in caplog.text
+        assert "'raw', that is, by the model's raw weights and not by an EMA" in caplog.text
 
 
 def test_remove_takes_several_names_and_goes_on_after_a_wrong_one(client, run, name):

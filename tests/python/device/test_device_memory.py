@@ -263,7 +263,7 @@ def test_memory_that_the_allocator_has_cached_counts_as_free(device, client, nam
     torch.empty(64 * MIB, dtype=torch.uint8, device=DEVICE)  # as the activations of a step leave it
     monkeypatch.setattr(torch.cuda, "mem_get_info", lambda _: (MIB, 1 << 34))
     with emad.torch.ModelEMA(model, name=name, client=client) as ema:
-        assert "hold a copy of the weights" in ema.report
+        assert "to buffer all the weights" in ema.report
 
 
 def use_the_second_device(directory):

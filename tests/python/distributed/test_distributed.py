@@ -90,7 +90,8 @@ for key, part, options in (("copies", model, {}), ("parts", parts, {"group": dis
         warnings.simplefilter("always")
         with late.average_parameters(part):
             assert all((parameter == 7).all() for parameter in part.parameters())
-    assert rank == 0 or any("is waiting for rank 0, for up to" in str(one.message) for one in told), told
+    waiting = "is waiting for rank 0 to send the latest weights, for up to"
+    assert rank == 0 or any(waiting in str(one.message) for one in told), told
     dist.barrier()
     late.close()
 

@@ -130,7 +130,7 @@ def test_the_average_goes_on_over_other_ranks_and_nodes(tmp_path, name):
         assert not any(job.train([c, b, a, a]))
 
         for said in job.train([a, b], resume="must"):
-            assert "no daemon of this job has its shard weight[" in said
+            assert "no daemon of this job has the EMA's shard weight[" in said
             assert "node 0 of the 3 that averaged it" in said
         assert not any(job.train([a, b], former_urls=[c.far_url]))
         b.kill()
@@ -163,7 +163,7 @@ def test_the_newest_whole_average_is_found():
         whole = newest_whole(dict(enumerate(nodes)))
         assert (whole and set(whole)) == expected
     lost = {0: node(8, ["a"], mark={"id": "x", "node": 0, "nodes": 2}), 1: node(0, ["b"])}
-    with pytest.raises(emad.ManifestError, match="has its shard b. That shard was on node 1 of the 2"):
+    with pytest.raises(emad.ManifestError, match="has the EMA's shard b, which was stored on node 1 of the 2"):
         sources_of(mock.Mock(node_of="node {}".format), lost, "net")
 
 

@@ -176,7 +176,7 @@ def test_what_is_missing_or_does_not_belong_together_is_named(together, nodes, n
     assert isinstance(late, emad.TimeoutError)
 
     push_all(trainers_of(together, name, ids=("a", "b")), 1)
-    with pytest.raises(emad.ManifestError, match="one of them started a new run"):
+    with pytest.raises(emad.ManifestError, match="their shards do not form one EMA"):
         together.view(name)
 
     together.nodes[1].remove(name)

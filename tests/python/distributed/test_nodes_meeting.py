@@ -39,7 +39,9 @@ def test_ranks_that_all_come_go_on(store):
 
 def test_a_rank_that_does_not_come_is_named_as_soon_as_collectives_would_give_up(store):
     store.set_timeout(datetime.timedelta(seconds=1))
-    with pytest.raises(emad.TimeoutError, match=r"rank 1 at node 1 \(b\) did not call it within 1 s.*--max-restarts"):
+    with pytest.raises(
+        emad.TimeoutError, match=r"rank 1 at node 1 \(b\) did not make this call within 1 s.*--max-restarts"
+    ):
         Meeting("average", 0, NAMES).await_all("the average", 7, 600)
 
 
@@ -66,12 +68,12 @@ def test_a_late_rank_is_awaited_as_long_as_its_daemon_makes_progress(store, monk
         return renewals[-1]
 
     monkeypatch.setattr(Patience, "renew", renew_after_progress)
-    with pytest.raises(emad.TimeoutError, match="did not call it"):
+    with pytest.raises(emad.TimeoutError, match="did not make this call"):
         Meeting("average", 0, NAMES).await_all("the average", 7, 0.05)
     assert renewals == [True, True, True, False]
 
     renewals.clear()
-    with pytest.raises(emad.TimeoutError, match="did not call it"):
+    with pytest.raises(emad.TimeoutError, match="did not make this call"):
         Meeting("given", 0, NAMES).await_all("save()", 7, 0.05, is_renewed=False)
     assert renewals == [False]
 
@@ -123,7 +125,7 @@ def store_that_has_gone():
 
 def test_a_first_rank_that_has_ended_is_no_rank_that_is_late(monkeypatch, store_that_has_gone):
     monkeypatch.setattr(rendezvous, "store", lambda: store_that_has_gone)
-    with pytest.raises(emad.TimeoutError, match="the first rank cannot be reached"):
+    with pytest.raises(emad.TimeoutError, match="the rank that coordinates the job cannot be reached"):
         Meeting("average", 1, NAMES).await_all("the average", 7, 600)
 
 

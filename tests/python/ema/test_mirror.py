@@ -433,7 +433,7 @@ def test_parameters_without_names_are_not_mistaken_for_each_other(client, name):
     ema = emad.torch.ExponentialMovingAverage(model[1].parameters(), 0.5, **options)
     with ema, pytest.raises(ValueError, match="4 parameters, but the EMA has 2: .*module=model"):
         ema.update(model.parameters())
-    with pytest.raises(emad.ManifestError, match="they have no names: .*module=model.*shadow_params"):
+    with pytest.raises(emad.ManifestError, match="they were passed without names: .*module=model.*shadow_params"):
         emad.torch.ExponentialMovingAverage(model.parameters(), 0.5, **options)
     emad.torch.ExponentialMovingAverage(model[1].parameters(), 0.5, **options).close()
     options["name"] = f"{name}/named"

@@ -417,7 +417,9 @@ def test_a_weight_without_an_average_is_left_out_and_named(caplog):
 
 def test_several_averages_of_the_same_weights_are_asked_for(caplog):
     state = {**prefixed("net.", WEIGHTS), **prefixed("ema_fast.", AVERAGE), **prefixed("ema_slow.", AVERAGE)}
-    with pytest.raises(emad.ArgumentError, match=r"several EMAs of the same weights: .*'ema_fast\.', 'ema_slow\.'"):
+    with pytest.raises(
+        emad.ArgumentError, match=r"several EMAs of the same weights\. Choose .*'ema_fast\.', 'ema_slow\.'"
+    ):
         emad.migrate.load(state)
     assert_same(emad.migrate.load(state, strip="ema_slow.").tensors, AVERAGE)
     for checkpoint in ({"state_dict": state}, lightning(state)):
@@ -433,7 +435,7 @@ def test_several_averages_of_the_same_weights_are_asked_for(caplog):
     assert_same(emad.migrate.load(state).tensors, AVERAGE)
     assert "'G_ema.*' was loaded, and the checkpoint's other EMAs were left out: 'D_ema.*'" in caplog.text
     assert_same(emad.migrate.load({"G": WEIGHTS, "G_ema": AVERAGE, "D_ema": WEIGHTS}).tensors, AVERAGE)
-    assert "other EMAs were left out: key= (--key) takes one of 'D_ema'" in caplog.text
+    assert "other EMAs were left out. To load another, set key= (--key) to one of 'D_ema'" in caplog.text
 
 
 def test_the_way_out_that_is_named_for_weights_without_a_checkpoint_works(tmp_path):
@@ -461,7 +463,10 @@ def test_a_teacher_beside_its_student_is_told(caplog):
     for source, key in (({"model": state}, "model"), (state, "")):
         caplog.clear()
         assert_same(emad.migrate.load(source, key=key).tensors, state)
-        assert "9 of them twice, as 'student.*' and 'teacher.*'" in caplog.text and "strip='teacher.'" in caplog.text
+        assert (
+            "9 of them appear twice, as 'student.*' and 'teacher.*'" in caplog.text
+            and "strip='teacher.'" in caplog.text
+        )
     caplog.clear()
     assert_same(emad.migrate.load({"model": state}, key="model", strip="teacher.backbone").tensors, AVERAGE)
     assert_same(emad.migrate.load({"model": state}, "state-dict", key="model").tensors, state)

@@ -400,7 +400,7 @@ def test_a_state_of_emads_resumes_with_the_mean_and_its_count_or_the_merge_warns
         ema.flush()
         updates, found = read(name)
     assert_mean(found, [one for _, one in values[2:]])
-    assert updates == values[-1][0] or any("count of updates" in str(one.message) for one in warned)
+    assert updates == values[-1][0] or any("update count" in str(one.message) for one in warned)
     emad.merge(["2.pt", "3.pt"], "advised.pt", key="model")
     with getattr(emad.torch, kind)(*given(net), **options, name=f"{name}-advised", url=daemon.url) as ema:
         ema.load_state_dict(load("advised.pt")["ema"])

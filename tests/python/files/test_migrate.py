@@ -487,7 +487,8 @@ def test_an_assumed_schedule_is_called_so_until_somebody_names_one(client, name,
     assert not caplog.records
     emad.migrate.start(client, name, loaded)
     assert [record.levelname for record in caplog.records] == ["WARNING"]
-    assert f"does not record the EMA's schedule: '{usual}' is taken" in caplog.text and "--profile" in caplog.text
+    assert f"does not record the EMA's schedule, so emad assumes '{usual}'" in caplog.text
+    assert "--profile" in caplog.text
     loaded.schedule = "yolo:decay=0.999,tau=2000"
     emad.migrate.start(client, name, loaded)
     assert not loaded.is_schedule_assumed and len(caplog.records) == 1
@@ -556,7 +557,7 @@ def test_the_command_shows_what_a_file_holds(daemon, model, tmp_path):
     assert shown.returncode == 0, shown.stderr
     lines = dict(line.split(maxsplit=1) for line in shown.stdout.splitlines())
     assert lines["kind"] == "yolo" and lines["updates"] == "12" and lines["step"] == "not told"
-    assert lines["schedule"] == "not told; the default of its class is yolo:decay=0.9999,tau=2000"
+    assert lines["schedule"] == "not told; the EMA class that saved it defaults to yolo:decay=0.9999,tau=2000"
     assert lines["tensors"].startswith("9 (") and "float32" in lines["tensors"]
 
 

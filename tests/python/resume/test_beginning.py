@@ -359,7 +359,7 @@ def test_a_training_that_goes_on_with_another_schedule_keeps_its_average(client,
     weights = script.train(9, 9)["model"]
     assert script.ema.updates == 9
     torch.testing.assert_close(script.end(), {key: 0.75 * average[key] + 0.25 * weights[key] for key in average})
-    assert "other schedules" in said(caplog)
+    assert "other decay schedules" in said(caplog)
 
 
 def test_a_decay_that_is_changed_on_the_way_does_not_warm_up_again(client, name):
@@ -423,7 +423,7 @@ def test_the_former_average_takes_no_weights_while_there_is_no_room_for_the_new_
         return make(*arguments, **options)
 
     monkeypatch.setattr(first_step, "EngineTrainer", trainer)
-    with pytest.warns(RuntimeWarning, match="9 bytes are needed.*averaging resumes when it can"):
+    with pytest.warns(RuntimeWarning, match="9 bytes are needed.*averaging resumes once the problem is gone"):
         script.train(1, 1)
     with client.view(name) as view:
         assert view.step == 8 and same(average, view.state_dict())

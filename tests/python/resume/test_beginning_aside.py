@@ -153,7 +153,7 @@ def test_training_goes_on_while_there_is_no_room_for_the_average_that_has_come_b
         raise emad.OutOfMemoryError("9 bytes are needed and 3 are available")
 
     monkeypatch.setattr(first_step, "EngineTrainer", refuse)
-    with pytest.warns(RuntimeWarning, match="9 bytes are needed.*averaging resumes when it can"):
+    with pytest.warns(RuntimeWarning, match="9 bytes are needed.*averaging resumes once the problem is gone"):
         script.train(9, 10)
     monkeypatch.undo()
     script.train(11, 12)

@@ -8,7 +8,7 @@ from ema_classes import KINDS, Training
 
 pytestmark = [
     pytest.mark.skipif(not hasattr(torch, "compile"), reason="PyTorch 1.13 does not say when a step has ended"),
-    pytest.mark.filterwarnings("error::emad.EmadWarning", "ignore:.*although the optimizer is fresh"),
+    pytest.mark.filterwarnings("error::emad.EmadWarning", "ignore:.*although no optimizer state was loaded"),
 ]
 
 

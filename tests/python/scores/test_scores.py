@@ -214,7 +214,7 @@ def test_several_profiles_are_checked_before_the_first_is_evaluated(reached, tra
     push(trainer, 1)
     with pytest.raises(emad.NoProfileError, match="has no profile 'row'"):
         next(reached.watch(name, ["ema", "row"], score=True))
-    with pytest.raises(ValueError, match="several profiles needs score=True"):
+    with pytest.raises(ValueError, match="several EMAs .* only with score=True"):
         reached.watch(name, ["ema", "raw"])
 
 

@@ -381,12 +381,12 @@ def check_late_gather(case, name):
     (gpt,) = job.gpts
     with emad.torch.ModelEMA(gpt, optimizer=job.optimizer, name=f"{name}/late", schedule="constant:decay=0.5") as ema:
         job.step(1, gathers=False)
-        with pytest.warns(emad.ModelWarning, match="one step late.*start_param_sync"):
+        with pytest.warns(emad.ModelWarning, match="one step old.*start_param_sync"):
             ema.update(gpt)
         of_list = emad.torch.ExponentialMovingAverage(gpt.parameters(), 0.5)
         swaps = ema.average_parameters(gpt).__enter__, of_list.average_parameters().__enter__, of_list.store, ema.ema
         for swap in swaps:
-            with pytest.raises(emad.ArgumentError, match="would change the training.*start_param_sync"):
+            with pytest.raises(emad.ArgumentError, match="would corrupt the weights.*start_param_sync"):
                 swap()
         job.step(2, gathers=False)
         ema.update(gpt)  # the warning comes once

@@ -73,7 +73,7 @@ def other_stages():
                 assert_same(job.weights(), values)
         job = restarted(**after)
         for rank, edit in itertools.product((RANK, 0), (dict, without_record)):
-            with ema_of(job, name, resume="adapt") as ema, pytest.raises(emad.Error, match="resume='adapt' and do not"):
+            with ema_of(job, name, resume="adapt") as ema, pytest.raises(emad.Error, match="resume='adapt' and skip"):
                 ema.load_state_dict(edit(torch.load(FOLDER / f"{name}-{rank}.pt")))
         with ema_of(job, name, resume="adapt") as ema:
             assert ema.updates == 2

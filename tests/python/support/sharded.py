@@ -587,7 +587,7 @@ def unregistered():
         emad.torch.ModelEMA(fsdp(), name="shards/unregistered", **options)
     except emad.Error as error:
         assert isinstance(error, emad.AwayError) == (rank == 1), error
-        assert rank == 1 or "rank 1 could not register" in str(error), error
+        assert rank == 1 or "rank 1 could not set up the EMA" in str(error), error
     else:
         raise AssertionError("a rank is missing")
 

@@ -165,8 +165,8 @@ class Adapter:
             if is_overridden:
                 own["_uncalled"] = tuple(other for other in self._uncalled if other != name)
                 advice = (
-                    "Pass the decays as schedule= (`emactl explain --list` lists them), or write your own avg_fn for "
-                    "AveragedModel"
+                    "To customize the averaging, pass schedule= (`emactl explain --list` lists the schedules), or "
+                    "use AveragedModel with your own avg_fn"
                 )
                 warn(
                     f"{type(self).__name__}.{name} is overridden, but has no effect on the EMA, which the daemon "

@@ -404,7 +404,7 @@ class EMAModel(LateAdapter):
             if self._options.own_schedule and trained.specification != before.specification:
                 warn(
                     "assigning the decay or the warm-up has no effect, because "
-                    f"schedule='{self._options.own_schedule}' is given: omit schedule= to use these attributes",
+                    f"schedule='{self._options.own_schedule}' takes precedence: omit schedule= to use these attributes",
                     UsageWarning,
                 )
         local = self._local

@@ -91,8 +91,8 @@ class MetricChoice:
             self._stored.add(name)
             return True
         if self._limit_warning.take():
-            text = f"'{name}' and later metrics are not stored, because a run keeps at most {_NAME_COUNT_MAX}"
-            warn(f"{text}: choose them with metrics=", MetricWarning)
+            text = f"'{name}' and later metrics are not stored, because a run keeps at most {_NAME_COUNT_MAX} metrics"
+            warn(f"{text}: choose which to store with metrics=", MetricWarning)
         return False
 
     def check(self) -> None:

@@ -67,7 +67,10 @@ def _warns_of_third(construct: Any) -> Any:
     def call(self: Any, *arguments: Any, **options: Any) -> None:
         if len(arguments) > 2:
             third = f"{number(arguments[2], 'updates'):.15g}"
-            text = f"in YOLOv5 and Ultralytics it is tau: write updates={third} or tau={third} to say which you mean"
+            text = (
+                f"in YOLOv5 and Ultralytics the third argument is tau: write updates={third} or tau={third} to say "
+                "which you mean"
+            )
             warn(f"the third argument of ModelEMA is updates, as in YOLOv7; {text}", UsageWarning)
         construct(self, *arguments, **options)
 
@@ -290,9 +293,9 @@ class ModelEMA(ModuleAverage):
         self._engine.reconfigure(state=state)
         if state.updates and self._has_lost_teacher(state):
             warn(
-                f"'{self.name}': the loaded state has no EMA of the frozen submodule 'teacher_model' (distributed "
-                "checkpoints omit it), so its EMA may restart from the model's values. If that submodule changes "
-                "during training, as BatchNorm does, rename it",
+                f"'{self.name}': the EMA of the frozen submodule 'teacher_model' may restart from the model's values, "
+                "because distributed checkpoints omit a submodule of that name. This matters only if it changes "
+                "during training, as BatchNorm does; in that case, rename the submodule",
                 ResumeWarning,
             )
 

@@ -81,8 +81,8 @@ class WarmUpCheck:
                 f"after {self.updates:,} updates the EMA of '{self._name}' averages over about {reached:,.0f} of "
                 f"them, not the {length:,.0f} that decay={self._decay!r} implies, because the default warm-up is too "
                 f"long for this run. Pass tau={_fitting_tau(length, self.updates)} for a run of this length, or "
-                f"schedule='constant:decay={self._decay!r}' for no warm-up. If the run is much longer, "
-                f"tau={self._tau!r} keeps the warm-up without this warning",
+                f"schedule='constant:decay={self._decay!r}' for no warm-up. If training will go on for much longer, "
+                f"pass tau={self._tau!r} to silence this warning",
                 UsageWarning,
             )
 

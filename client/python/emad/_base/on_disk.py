@@ -108,7 +108,7 @@ class DiskCheck:
             return
         # Use a separate connection, because the script may now close its client.
         self._link = self._link.open_another()
-        _log.info("'%s': the daemon is still writing the EMA", self._name)
+        _log.info("'%s': the daemon is still writing the EMA to disk", self._name)
         if program_ends():
             self._await()
             return
@@ -148,8 +148,8 @@ class DiskCheck:
                 time.sleep(_FIRST_POLL_SECONDS)
         except (Error, OSError) as error:
             _log.warning(
-                "'%s': the last steps may not be on disk, because the daemon was lost while writing the EMA: %s. "
-                "`emactl history` lists what was saved",
+                "'%s': the last steps may not be on disk, because the connection to the daemon broke while it was "
+                "saving the EMA: %s. `emactl history` lists what was saved",
                 self._name,
                 error,
             )
@@ -161,6 +161,7 @@ def warn_at_exit(cause: str) -> None:
         return
     _causes_at_exit.add(cause)
     retries = (
-        "The daemon keeps the EMAs in memory and tries again for an hour. If it is killed, the unsaved updates are lost"
+        "The daemon keeps the EMAs in memory and tries again for an hour to save them. If the daemon is killed "
+        "before that, the unsaved updates are lost"
     )
     print(f"emad: the EMAs are not on disk yet: {cause}. {retries}. {_ADVICE}", file=sys.stderr)

@@ -155,8 +155,8 @@ def _open_common(clients: Sequence[Connection], wish: Wish, timeout: float | Non
                     raise
                 if time.monotonic() >= deadline:
                     raise EmadTimeoutError(
-                        f"timed out after {seconds:g} s waiting for a step that all nodes' daemons have: {error}. "
-                        "Check that all nodes are training, or pass a longer timeout"
+                        f"timed out after {seconds:g} s waiting for all nodes to have the EMA of the same step: "
+                        f"{error}. Check that all nodes are training, or pass a longer timeout"
                     ) from error
                 # Training moved on, and some daemon freed this step before all of them had opened it. Next time, wait
                 # for a future step: twice as far ahead as training has advanced since the previous attempt.
@@ -263,13 +263,13 @@ def _check_together(clients: Sequence[Connection], views: Sequence[View]) -> Non
     for client, view, mark in zip(clients, views, marks):
         if UNFINISHED in view.metadata:
             raise RevokedError(
-                f"{client.url} is still resharding '{view.model}' for a new set of nodes: try again after its next "
-                "update"
+                f"{client.url} is still resharding the EMA '{view.model}', because training has restarted on other "
+                "nodes: try again after the next update"
             )
         if mark.get("id") != marks[0].get("id"):
             raise ManifestError(
-                f"{client.url} has a different run of '{view.model}' than {clients[0].url}: one of them started a new run without the "
-                "other; start a new one on all nodes with resume='never'"
+                f"{client.url} has a different run of '{view.model}' than {clients[0].url}, so their shards do not "
+                "form one EMA. Check these addresses, or start a new run on all nodes with resume='never'"
             )
         # Each start of a training job has its own "launch" id, so different ids mean that two jobs wrote the shards.
         # Skip shards that a resume has just restored: they already have the new job's id, while the other shards get it

@@ -103,7 +103,7 @@ class NodesView(View):
 
     def _opened(self) -> Sequence[View]:
         if not self._is_open:
-            raise ClosedError(f"the view of '{self.model}' is closed")
+            raise ClosedError(f"the view of '{self.model}' is closed: open a new one with Client.view()")
         return self._views
 
     def _boxes_of(self, name: str) -> list[tuple[int, str, NodeBox]]:

@@ -87,7 +87,8 @@ def report_cost(client: Connection, model: str, interval: int, factors: tuple[fl
             "%(model)s: posthoc= takes %(memory)s more CPU memory%(each)s (%(peak)s while a snapshot is written). "
             "With %(count)d snapshots the run takes up to %(total)s of disk%(all)s: %(disk)s every %(interval)d "
             "steps in %(directory)s, and %(checkpoints)s for checkpoints. Scores add %(best)s for the best version "
-            "of each metric, and up to %(scored)s for other evaluated versions. After the run: emactl tune --help",
+            "of each metric, and up to %(scored)s for other evaluated versions. To choose the decay after the run, "
+            "see emactl tune --help",
             {**others, **{key: _size(round(count)) for key, count in sizes.items()}},
         )
 

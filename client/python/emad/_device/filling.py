@@ -69,8 +69,8 @@ class Filling:
             if not is_whole:
                 raise ChangedError(
                     f"the weights of step {push.step} were changed before they had been copied, so this update is "
-                    "skipped: call fence() before changing weights, to wait for the copy, or pass a larger "
-                    "device_buffer="
+                    "skipped: call fence() to wait for the background copy before you change weights, or pass a "
+                    "larger device_buffer="
                 )
             push.copy.finish()
             return 0

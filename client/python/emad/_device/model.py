@@ -159,17 +159,21 @@ class Snapshots:
                 room = device_buffer if isinstance(device_buffer, int) else _room(need, free_bytes(device), is_fenced)
                 if room >= need:
                     self._parts.append(Gathered(device, sources, indices, layout, tensors))
-                    self.report += f"\n{device}: {need} bytes hold a copy of the weights on its way to the daemon"
+                    self.report += (
+                        f"\n{device}: emad uses {need} bytes of GPU memory to buffer all the weights while they are "
+                        "copied to the daemon"
+                    )
                     if device_buffer == "auto" and need > _FULL_BYTES_MAX:
                         self.report += (
-                            f"; passing optimizer= would save at least {need - _PASSING_BYTES} bytes, if only the "
-                            "optimizer changes the weights"
+                            "; if nothing but the optimizer changes the weights, pass optimizer= to save at least "
+                            f"{need - _PASSING_BYTES} bytes of GPU memory"
                         )
                 else:
                     passing = Passing(device, sources, indices, layout, tensors, byte_count=room, buffers=buffers)
                     self._parts.append(passing)
                     self.report += (
-                        f"\n{device}: {need} bytes of weights are copied through a buffer of {passing.byte_count} bytes"
+                        f"\n{device}: {need} bytes of weights are copied to the daemon through a buffer of "
+                        f"{passing.byte_count} bytes of GPU memory"
                     )
 
     @property

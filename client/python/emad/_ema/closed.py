@@ -55,15 +55,23 @@ class LastVersion(NamedTuple):
                 if is_same or shown.get("provisional"):
                     if step < self.step or not is_same:
                         text = (
-                            f"the daemon has its updates only up to step {step} of {self.step}, so reads return older "
-                            "values"
+                            f"the daemon has its updates only up to step {step} of {self.step}, so the values that "
+                            "you read lack the last updates"
                             if is_same
-                            else "another job has since loaded other values into it, so reads return that job's values"
+                            else "another job has since loaded other values under the same name, so you now read that "
+                            "job's EMA"
                         )
                         warn(f"'{self.name}': this EMA is closed, and {text}", DaemonWarning)
                     return found
-        text = f"this EMA is closed, and the daemon no longer has its version, step {self.step} of '{self.name}'"
-        raise error_from(NoVersionError.code, NoVersionError.name, f"{text}: the run was removed or changed since")
+        text = (
+            f"this EMA is closed, and cannot be read, because the daemon no longer has step {self.step} of "
+            f"'{self.name}'"
+        )
+        raise error_from(
+            NoVersionError.code,
+            NoVersionError.name,
+            f"{text}. The run was removed or changed after close(); `emactl history` lists what is still stored",
+        )
 
     def _shown(self, client: Client) -> dict[str, Any]:
         shown = client.show(self.name)

@@ -159,9 +159,9 @@ class Engine:
             return "averaged by rank 0 of DistributedDataParallel" + session.source.report()
         is_open = session.record.phase is Phase.PENDING and session.options.resume is None
         absent = (
-            "the existing run has other tensors than this model"
+            "the EMA stored under this name has other tensors than this model"
             if session.has_name
-            else "not registered with the daemon until the next update"
+            else "the daemon will receive this EMA with the next update"
         )
         text = absent if session.trainer is None else session.trainer.report
         return (

@@ -39,7 +39,7 @@ def open_trainer(
     except OutOfMemoryError as error:
         doubt = str(error)
     opened = register(trained=in_sizes(made.sure, sizes))
-    text = "training may run out of memory in its first step (the size of the optimizer state is an estimate)"
+    text = "training may run out of memory in its first step, judging by the estimated size of the optimizer state"
     warn(f"'{name}': {text}: {doubt}", DaemonWarning)
     return opened
 

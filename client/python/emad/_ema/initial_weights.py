@@ -63,8 +63,8 @@ class InitialWeightsCheck:
         # If the schedule has not started to average yet, another decay would not help.
         if blends:
             _log.warning(
-                "'%s': After %d updates, %.0f%% of the EMA is still its initial weights, because the decay is too high "
-                "for a run of this length. A decay of about %g would fit",
+                "'%s': After %d updates, %.0f%% of the EMA is still its initial weights, because the decay is too "
+                "high for a run of this length. A decay of about %g would fit this run",
                 self._record.name, updates, 100 * share, _fitting_decay(blends),
             )  # fmt: skip
 

@@ -190,8 +190,9 @@ class ModuleSource(WeightSource):
         is_shard = bool(self.placement) and torch.distributed.get_world_size() > 1
         if is_shard and (name := renumbered(shapes, [*map(name_of, self.places)])):
             raise ManifestError(
-                f"'{self.name}' is the EMA of one rank's shard, which has gained or lost '{name}', so the parallelism "
-                "seems to have changed. Restart with the previous parallelism, or pass resume='never'"
+                f"'{self.name}' cannot be resumed, because the parallelism seems to have changed: this rank's shard "
+                f"of the model has gained or lost '{name}'. Restart with the previous parallelism, or pass "
+                "resume='never' to start a new EMA"
             )
 
     def reset(self) -> None:
@@ -253,9 +254,9 @@ class ModuleSource(WeightSource):
         If `module` is given, its get_extra_state() entries are listed too.
         """
         registered = {*map(name_of, found.places), *(name_of(tie.place) for tie in found.ties)}
-        why = "they are not averaged; ema.save() in the training script writes them, too"
+        why = "those entries are not averaged; to include them, call ema.save() in the training script"
         if self._trainable_only or self._choice.omitted:
-            why = "they are frozen, and the EMA was made without them"
+            why = "those tensors are frozen, so the EMA leaves them out"
         return lacking(following(found.all, registered), module, why)
 
     def registration(self) -> dict[str, Any]:

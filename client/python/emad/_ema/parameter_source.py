@@ -134,8 +134,8 @@ class ParameterSource(WeightSource):
     def check_adaptable(self, shapes: Mapping[str, tuple[int, ...]]) -> None:
         if not self._are_named and shapes != {name: tuple(tensor.shape) for name, tensor in self.named().items()}:
             raise ManifestError(
-                f"the parameters of '{self.name}' have changed, and cannot be matched because they have no names: "
-                f"{self.advice()}"
+                f"the parameters of '{self.name}' have changed, and cannot be matched to their EMA values, because "
+                f"they were passed without names: {self.advice()}"
             )
 
     def advice(self) -> str:

@@ -95,12 +95,15 @@ class Pusher:
             every.lower(1)
         elif every.is_teacher and session.topology.plan is not None:
             # Changing the interval of a sharded EMA would need a collective, so warn instead.
-            text = f"is read at nearly every step, but updated only every {before} steps: pass every=1"
+            text = (
+                f"is read at nearly every step, but updated only every {before} steps, so most reads return stale "
+                "values: pass every=1"
+            )
             self._teacher_warning.warn(f"'{session.name}' {text}", UsageWarning)
         if every.value < before:
             text = (
-                "'%s': using every=%d instead of %d (steps per EMA update), because this job's schedules, settings "
-                "or reads need more frequent updates"
+                "'%s': using every=%d instead of %d (steps per EMA update), because the decay schedule, or the way "
+                "this job uses the EMA, needs more frequent updates"
             )
             _log.warning(text, session.name, every.value, before)
         return every.value < before
@@ -431,7 +434,10 @@ class Pusher:
             is_cast = tensor.dtype != dtype and tensor.is_floating_point() and dtype.is_floating_point
             if is_cast:
                 if torch.finfo(dtype).bits < 32 and self._rounding_warning.take():
-                    text = f"every update rounds it to {dtype} again. Convert the model before you create its {self._source.owner}"
+                    text = (
+                        f"every update rounds it to {dtype} again, which loses precision. Convert the model's dtype "
+                        f"before you create its {self._source.owner}"
+                    )
                     warn(
                         f"tensor '{source.name}' of '{self._session.name}' has become {tensor.dtype}, and {text}",
                         ModelWarning,
@@ -486,7 +492,9 @@ class Pusher:
         """Turns background copies off, because something other than the optimizer changes the weights."""
         self.is_asynchronous = False
         warn(
-            f"'{self._session.name}': {error}; from now on update() copies the weights before it returns", UsageWarning
+            f"'{self._session.name}': {error}; from now on update() copies the weights before it returns instead of "
+            "in the background",
+            UsageWarning,
         )
 
 

@@ -395,7 +395,11 @@ class Reader:
                 break
             if time.monotonic() >= warning_due:
                 warning_due, ranks = math.inf, ", ".join(f"rank {rank}" for rank in late)
-                warn(f"'{session.name}' is waiting for {ranks}, for up to {OTHERS_SECONDS:g} s", DaemonWarning)
+                warn(
+                    f"'{session.name}' is waiting for {ranks} to send the latest weights, for up to "
+                    f"{OTHERS_SECONDS:g} s",
+                    DaemonWarning,
+                )
         return self._flush(timeout)
 
     def _may_wait_for_peers(self) -> bool:

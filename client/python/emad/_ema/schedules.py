@@ -80,8 +80,8 @@ def phase_of(specification: str | None, every: int) -> int:
     _library.check(_library.load().emad_schedule_rhythm(plain, ctypes.byref(rhythm), ctypes.byref(rest)))
     if rhythm.value > 1 and rhythm.value % every:
         text = (
-            f"updates once in {rhythm.value} steps, but every={every} skips some of those steps: set every= to a "
-            f"divisor of {rhythm.value}"
+            f"updates the EMA once in {rhythm.value} steps, but every={every} skips some of those steps: set every= "
+            f"to a divisor of {rhythm.value}"
         )
         warn(f"the schedule '{specification}' {text}", UsageWarning)
     return rest.value % every if rhythm.value > 1 else 0

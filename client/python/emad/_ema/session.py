@@ -268,7 +268,7 @@ class Session:
             self._close_trainer()
             first_step, preferred = self._first_step(), self.in_stored_form()
             specification, mine, refusal = self.topology.together(
-                lambda: self._join(resume, updates, first_step, preferred), "register its shard of the model"
+                lambda: self._join(resume, updates, first_step, preferred), "set up the EMA for its shard of the model"
             )
         per_rank = self.topology.gather("compare the model with the stored run", (mine, str(refusal)))
         mismatch, text = max(per_rank, key=lambda one: _WORST_LAST.index(one[0]))

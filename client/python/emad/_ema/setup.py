@@ -197,7 +197,11 @@ def _placement(source: ModuleSource, options: Options, setup: Setup, connector: 
     per_rank: list[Any] = [None] * world
     torch.distributed.all_gather_object(per_rank, (failure, is_older), group=options.group)
     for text in filter(None, (failure for failure, _ in per_rank)):
-        warn(f"'{options.name}' cannot be the EMA of the whole model: {text}", ModelWarning)
+        warn(
+            f"'{options.name}' cannot be the EMA of the whole model, because the ranks' shards cannot be combined: "
+            f"{text}",
+            ModelWarning,
+        )
         return None
     return None if any(is_older for _, is_older in per_rank) else placement
 

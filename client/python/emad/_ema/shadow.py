@@ -102,8 +102,9 @@ class ShadowModel:
             if needs_new_copy:
                 if not is_supported():
                     text = (
-                        "emad cannot tell when the EMA copy of the model (ema.ema) is read, so every update now "
-                        "refreshes that copy, which is slower"
+                        "updates are slower once you use ema.ema: emad cannot detect reads of that module in this "
+                        "PyTorch version, so it copies the EMA into it at every update. Use "
+                        "average_parameters(model) to avoid that cost"
                     )
                     _log.warning("with PyTorch %s %s", torch.__version__, text)
                 self.fence()
@@ -251,8 +252,9 @@ class ShadowModel:
             if name not in own or own[name].shape != place.raw().shape:
                 raise ManifestError(
                     f"the EMA copy of the model (ema.ema) does not match the EMA '{source.name}': it has "
-                    f"{'a different' if name in own else 'no'} '{name}'. Change the model itself, and create a new "
-                    f"{source.owner} with name={source.name!r} and resume='adapt'"
+                    f"{'a different' if name in own else 'no'} '{name}'. To change the architecture, change the "
+                    f"trained model instead of this copy, then create a new {source.owner} with name={source.name!r} "
+                    "and resume='adapt'"
                 )
         with self._as_trained(module):
             values = {self._session.options.profile: cpu_copy(source.seed_of(own))}

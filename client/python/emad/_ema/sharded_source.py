@@ -151,7 +151,7 @@ class ShardedSource(WeightSource):
         warn_lacking(
             {
                 **self._lacking(),
-                "why": "they are not averaged; ema.state_dict() in the training script includes them",
+                "why": "those entries are not averaged; to include them, save ema.state_dict() in the training script",
             },
             path,
         )
@@ -268,8 +268,8 @@ class ShardedSource(WeightSource):
     def new_shadow(self, read: Read, device: torch.device | None, fence: Callable[[], None]) -> torch.nn.Module:
         if self.is_flat:
             raise TypeError(
-                f"'{self.name}' is sharded over {self._plan.world} ranks as FSDP's flat parameters, so its EMA is not "
-                "available as a module: use average_parameters(model), or load the EMA into another model with "
+                f"'{self.name}' is sharded over {self._plan.world} ranks by FullyShardedDataParallel, so its EMA is "
+                "not available as a module: use average_parameters(model), or load the EMA into another model with "
                 "View.load_into(model)"
             )
         return ShardedCopy(self.module, self._hooks, self.found.held, self.found.left_out, fence, device)

@@ -62,7 +62,7 @@ class Trouble:
             outlook = (
                 "without this EMA"
                 if isinstance(error, (FencedError, ForkedError))
-                else "and averaging resumes when it can"
+                else "and averaging resumes once the problem is gone"
             )
             _log.info("'%s' could not be averaged", name, exc_info=error)
             warn(

@@ -142,7 +142,7 @@ def lacking(places: Sequence[Place], module: torch.nn.Module | None, why: str) -
     quantized = [place for place in places if is_unreadable(place.raw())]
     extra = () if module is None else with_extra_state(module)
     names = [*(place.state_name for place in quantized or places), *extra]
-    why = "they belong to a quantized base model, which is not averaged" if quantized else why
+    why = "those tensors belong to a quantized base model, which is not averaged" if quantized else why
     count = len({*names, *(place.state_name for place in places)})
     return {"count": count, "first": names[0], "why": why} if names else {}
 
@@ -151,7 +151,7 @@ def lacking_in_list(module: torch.nn.Module | None, parameters: Iterable[torch.T
     """Returns the attribute ``emad.lacks`` for an EMA that has only these parameters of the module."""
     given = {id(parameter) for parameter in parameters if not is_unreadable(parameter)}
     others = [] if module is None else [one for one in Places(unwrap(module)).all if id(one.raw()) not in given]
-    return lacking(others, None, "they are not in the list of parameters that the EMA was created with")
+    return lacking(others, None, "those tensors are not in the list of parameters that the EMA was created with")
 
 
 def base_entries(module: torch.nn.Module, keys: Iterable[str]) -> set[str]:

@@ -116,8 +116,8 @@ class WriteCheck:
         if (written := next(filter(None, map(_Weights.written, weights)), None)) is not None:
             self._is_written = True
             text = (
-                "'%s': update() now blocks until the weights are copied, because tensor '%s' changes before the next "
-                "optimizer step"
+                "'%s': update() now blocks until the weights are copied, because tensor '%s' changes between "
+                "optimizer steps, which makes a background copy unsafe"
             )
             _log.warning(text, self._name, written)
         return True

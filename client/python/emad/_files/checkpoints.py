@@ -116,8 +116,8 @@ def _warn_other_emas(state: Mapping[str, Any], name: str) -> None:
     others = [key for key in others if isinstance(state[key], Mapping) and are_tensors(state[key])]
     if others:
         _log.warning(
-            "the EMA '%s' was loaded, and the checkpoint's other EMAs were left out: key= (--key) takes one of '%s'; "
-            "pass it to load another EMA",
+            "the EMA '%s' was loaded, and the checkpoint's other EMAs were left out. To load another, set key= "
+            "(--key) to one of '%s'",
             name,
             "', '".join(others[:3]),
         )
@@ -416,8 +416,8 @@ def beside_weights(state: Mapping[str, Any], from_lightning: bool, key: str = ""
         if len(found) > 1:
             left = ", ".join(f"'{prefix}*'" for prefix in list(found)[1:4])
             _log.warning(
-                "the EMA '%s*' was loaded, and the checkpoint's other EMAs were left out: %s: %sstrip= (--strip) "
-                "takes one of them, if you want another",
+                "the EMA '%s*' was loaded, and the checkpoint's other EMAs were left out: %s. To load another, pass "
+                "its prefix with %sstrip= (--strip)",
                 first,
                 left,
                 key,
@@ -449,7 +449,8 @@ def _together(found: Mapping[str, tuple[str | None, Loaded]], others: Iterable[s
     if len(set(prefixes)) < len(found):
         listed = ", ".join(f"'{prefix}'" for prefix in list(found)[:8])
         raise ArgumentError(
-            f"the checkpoint holds several EMAs of the same weights: {key}strip= (--strip) takes one of {listed}"
+            f"the checkpoint holds several EMAs of the same weights. Choose one by passing {key}strip= (--strip) with "
+            f"one of {listed}"
         )
     (first, (own, loaded)), *more = found.items()
     # Decide whether the first EMA covers just one layer. It does if it looks like a layer (it is stored as "conv1.ema",
@@ -524,8 +525,8 @@ def _twice(tensors: Mapping[str, torch.Tensor]) -> str:
         own = prefix_of_weights(shapes_of(others), named(part)) if len(part) * _LEAST_PART >= len(tensors) else None
         if own is not None:
             return (
-                f"all tensors were taken, {len(part)} of them twice, as '{own}*' and '{prefix}*'. One set is probably "
-                f"the EMA of the other: pass strip='{prefix}' (--strip) to load only '{prefix}*'"
+                f"all tensors were loaded, but {len(part)} of them appear twice, as '{own}*' and '{prefix}*'. One set "
+                f"is probably the EMA of the other: pass strip='{prefix}' (--strip) to load only '{prefix}*'"
             )
     return ""
 

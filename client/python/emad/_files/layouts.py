@@ -96,13 +96,13 @@ def named(state: Mapping[str, Any], prefix: str = "") -> Dict[str, torch.Tensor]
     for full, name in canonical_names(own).items():
         if not isinstance(own[full], torch.Tensor):
             raise ArgumentError(
-                f"'{prefix}{full}' of the state is a {type(own[full]).__qualname__}; a tensor was expected. Remove "
-                "that entry from the state_dict"
+                f"'{prefix}{full}' in the state_dict is a {type(own[full]).__qualname__}; a tensor was expected. "
+                "Remove that entry from the state_dict"
             )
         if name in tensors:
             raise ManifestError(
                 f"'{prefix}{firsts[name]}' and '{prefix}{full}' of the state are both '{name}' once wrapper prefixes "
-                "are removed: delete or rename one of the two"
+                "such as 'module.' are removed: delete or rename one of the two"
             )
         tensors[name], firsts[name] = own[full].detach(), full
     return tensors
@@ -231,8 +231,8 @@ def _list_write(average: Loaded, module: Optional[torch.nn.Module]) -> List[torc
     else:
         if not all(re.fullmatch(r"param\.\d+", name) for name in average.tensors):
             raise ArgumentError(
-                "torch_ema and diffusers store a list in the order of model.parameters(), which the EMA does not record: "
-                "call emad.migrate.export() or save() with module=model"
+                "torch_ema and diffusers store the EMA in the order of model.parameters(), so this export needs the "
+                "model: call emad.migrate.export() or save() with module=model"
             )
         order = sorted(average.tensors, key=lambda name: int(name[6:]))
     return [average.tensors[name] for name in order]

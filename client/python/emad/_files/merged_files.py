@@ -221,8 +221,8 @@ class Merge:
         """Returns warnings if the merged copy has conflicting tied weights, or stale metadata or master weights."""
         ties = ((names[0], other) for names in self._names_by_place().values() for other in names[1:])
         warnings = [
-            f"'{first}' and '{other}' share their memory in the newest file but not in all files, so both get the "
-            f"mean of '{first}'. To choose which entry of the checkpoint is averaged, pass key= (--key)"
+            f"'{first}' and '{other}' are tied weights in the newest checkpoint but not in all of them, so both get "
+            f"the mean of '{first}'. To choose which entry of the checkpoint is averaged, pass key= (--key)"
             for first, other in ties
             if any(one.tensors[first].blocks() != one.tensors[other].blocks() for one in self._checkpoints)
         ][:1]
@@ -230,20 +230,20 @@ class Merge:
         name = next((name for name in self.selection.tensors if name.startswith(prefixes)), None)
         if name is not None:
             warnings.append(
-                f"'{name}' belongs to an EMA that emad saved. If you resume training from the result, that EMA starts "
-                "from the mean, but its count of updates and any additional EMAs (profiles=) may be reset. To keep "
-                "them, average only the model, with key= (--key)"
+                f"the merge has also averaged '{name}', which belongs to an EMA that emad saved. If you resume "
+                "training from the result, that EMA's update count and any additional EMAs (profiles=) may be reset. "
+                "To avoid that, select only the model's weights with key= (--key)"
             )
         if self._newest.is_deepspeed:
             warnings.append(
                 "DeepSpeed keeps master weights with the optimizer, and they were not averaged. Load the result with "
                 "load_checkpoint(..., load_module_only=True). Other ways, such as load_optimizer_states=False or "
-                "zero_to_fp32.py, restore the newest weights"
+                "zero_to_fp32.py, give you the newest checkpoint's weights instead of the average"
             )
         elif self._newest.has_master_weights:
             warnings.append(
-                "the optimizer has master weights, which were not averaged. To keep the mean when you resume, load "
-                "the weights without the optimizer's state"
+                "the optimizer has master weights, which were not averaged. They would overwrite the merged weights "
+                "when you resume, so load the weights without the optimizer's state"
             )
         return warnings
 
@@ -269,8 +269,8 @@ class Merge:
         if len(keys) > 1:
             listed = ", ".join(f"'{key}'" for key in keys[:8])
             raise ArgumentError(
-                f"'{self._newest.path}' has several sets of weights: key= (--key) takes one of {listed}; pass the one "
-                "to merge"
+                f"'{self._newest.path}' has several sets of weights: choose which to merge by setting key= (--key) to "
+                f"one of {listed}"
             )
         skipped = 0 if keys[0] in ("", TOP) else len(keys[0]) + 1
         return {name[skipped:] or name: name for name in self.selection.tensors}

@@ -52,10 +52,10 @@ def convert(path: Path, model: torch.nn.Module, checkpoint: Path | None = None) 
     if recipes == {name: name for name in stored}:
         return
     if None in recipes.values():
-        text = "For an inference engine, load the directory with from_pretrained(), and call save_pretrained()"
+        text = "To convert them, load the directory with from_pretrained(), and call save_pretrained()"
         warn(
-            f"{path} uses the in-memory tensor layout of {type(model).__name__}, because emad cannot reproduce the "
-            f"conversion that save_pretrained() applies. {text}",
+            f"{path} may not load in inference engines: it uses the in-memory tensor layout of "
+            f"{type(model).__name__}, because emad cannot convert the tensors as save_pretrained() does. {text}",
             ModelWarning,
         )
         return

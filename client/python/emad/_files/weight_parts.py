@@ -255,7 +255,9 @@ class Checkpoint:
                 if f"{part.full_name(name)}.".startswith(prefix):
                     text = f"'{part.full_name(name)}' of '{self.path}' is {odd.kind}, so it cannot be averaged"
                     if odd.is_weight:
-                        raise ManifestError(f"{text}: merge checkpoints that have whole, plain tensors")
+                        raise ManifestError(
+                            f"{text}: merge checkpoints whose tensors are dense, unsharded and not quantized"
+                        )
                     selection.warnings.append(text)
             for name, tensor in part.tensors.items():
                 if f"{part.full_name(name)}.".startswith(prefix):

@@ -366,8 +366,9 @@ class Copies:
             return note
         if local_rank is None:
             raise NoModelError(
-                f"rank 0 keeps the EMA '{note.model}' on {writer.host}, and LOCAL_RANK is not set on this host. Start "
-                "the job with torchrun, or set EMAD_SOCKET to that host's daemon on all ranks"
+                f"this rank cannot reach the EMA '{note.model}', because rank 0 keeps it on {writer.host} and "
+                "LOCAL_RANK is not set on this host. Start the job with torchrun, or set EMAD_SOCKET to the address "
+                "of rank 0's daemon on all ranks"
             )
         self.is_first, self.elsewhere = True, (note, writer)
         return None

@@ -61,7 +61,7 @@ def find_repaired(plan: Plan, clients: Clients, model: str, latest: int | None) 
             if step := resharded_step(client, model, found.nodes[number].average):
                 roll_back(client, model, step, before_change=True)
 
-    plan.together(undo, "undo an interrupted resharding")
+    plan.together(undo, "restore the EMA after an interrupted move to other nodes")
     return find(plan, clients, model, latest, is_repaired=True)
 
 
@@ -120,7 +120,7 @@ class Move:
         except Exception as error:  # noqa: BLE001
             failure = error
         try:
-            plan.raise_if_any_failed(failure, "register for its shard of the EMA")
+            plan.raise_if_any_failed(failure, "prepare to move its shard of the EMA to this job's nodes")
             rounds = max(plan.all_gather("the rounds", 0 if carrier is None else carrier.round_count))
             for number in range(rounds):
                 for act in ("push", "follow"):
@@ -129,7 +129,7 @@ class Move:
                             getattr(carrier, act)(number)
                     except Exception as error:  # noqa: BLE001
                         failure = error
-                    plan.raise_if_any_failed(failure, "take over its shard of the EMA")
+                    plan.raise_if_any_failed(failure, "copy its shard of the EMA from the previous job's nodes")
         finally:
             if carrier is not None:
                 carrier.close()
@@ -190,7 +190,7 @@ class _Rank(Trainer):
         handle = self._begin(values)
         with (
             self._enclosing(handle, enclosure),
-            warn_if_slow("the EMA", lambda: "the daemon of this host to store its shard"),
+            warn_if_slow("the EMA", lambda: "the daemon of this host to store its shard of the EMA"),
         ):
             return self._push(handle, step, _abi.EMAD_PUSH_WAIT if wait else 0, None)
 

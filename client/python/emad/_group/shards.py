@@ -110,7 +110,9 @@ def _gather_rank_infos(
         raise error
     for other, info in enumerate(every):
         if info.error and not info.daemon:
-            raise Error(f"rank {other} could not register its shard of the model on {info.host}: {info.error}")
+            raise Error(
+                f"rank {other} could not set up the EMA for its shard of the model on {info.host}: {info.error}"
+            )
         if info.error:
             raise TypeError(f"rank {other} cannot average its shard of the model on {info.host}: {info.error}")
     return every
@@ -442,12 +444,13 @@ class ShardPlaces:
                 # Skip constant tensors, such as zero-initialized ones, which are rightly the same on all ranks.
                 if given != own and len(set(given)) > 1:
                     mine[name] = [(part.key, part.box.offset) for part in held.placed], given
-        for other in self._plan.all_gather("collect sample values of the shards", mine):
+        for other in self._plan.all_gather("check that each rank has loaded its own shard", mine):
             names = [name for name in mine if name in other and mine[name][0] != other[name][0]]
             if names and all(mine[name][1] == other[name][1] for name in names):
                 raise ManifestError(
-                    f"several ranks have loaded one rank's shard of '{names[0]}'. Each rank must save and load its own "
-                    "state_dict(), in a file of its own: torch.distributed.checkpoint keeps only one of them"
+                    f"several ranks have loaded one rank's shard of '{names[0]}'. Each rank must save and load its "
+                    "own state_dict(), in a file of its own, because torch.distributed.checkpoint keeps only one "
+                    "rank's copy"
                 )
 
     def _gathered(self, state: Mapping[str, torch.Tensor]) -> dict[str, list[torch.Tensor]]:
@@ -559,7 +562,8 @@ def _check_split(every: list[_Told]) -> None:
             ):
                 raise refusal(
                     name,
-                    "the EMA's process group (group=, by default all ranks) has different shards of that parameter",
+                    "the ranks that share this EMA (group=, by default all ranks) hold different shards of that "
+                    "parameter",
                 )
 
 

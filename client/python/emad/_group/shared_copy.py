@@ -55,7 +55,10 @@ def create(values: Mapping[str, torch.Tensor], kind: str = "copy") -> tuple[Tens
 def attach(address: Sequence[str]) -> Tensors:
     """Maps another process's copy. Raises OSError if it is inaccessible, and LookupError if it has been freed."""
     if not address or address[0] != _scope():
-        raise OSError("the EMA state that another rank loaded is on another host, or in another container")
+        raise OSError(
+            "cannot read the state_dict that another rank loaded, because that rank is on another host or in another "
+            "container"
+        )
     _, path, label, end = address
     with contextlib.suppress(FileNotFoundError), contextlib.ExitStack() as opened:
         # `path` is /proc/PID/fd/N. If that process has freed its copy, N may now refer to an unrelated file, which must
@@ -65,7 +68,7 @@ def attach(address: Sequence[str]) -> Tensors:
         if label in os.readlink(own := f"/proc/self/fd/{descriptor}"):
             with open(own, "rb") as file:
                 return _tensors_in(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY), int(end))
-    raise LookupError("the EMA state that another rank loaded has been freed")
+    raise LookupError("cannot read the state_dict that another rank loaded, because that rank has already freed it")
 
 
 def of_all(shards: Mapping[str, torch.Tensor], gather: Callable[[str, Any], list[Any]]) -> Tensors:

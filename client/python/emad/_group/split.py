@@ -83,7 +83,8 @@ def has_one_name(name: str) -> bool:
         rendezvous.set_default(store, f"{key}/verdict", "yes")
     deadline = time.monotonic() + _WAIT_SECONDS
     with warn_if_slow(
-        "the EMA of a split model", lambda: f"the names of the other ranks' EMAs, up to {_WAIT_SECONDS:g} s"
+        "the EMA of a tensor- or expert-parallel model",
+        lambda: f"the other ranks to create their EMAs, for up to {_WAIT_SECONDS:g} s",
     ):
         while not store.check([f"{key}/verdict"]) and time.monotonic() < deadline:
             time.sleep(_POLL_SECONDS)

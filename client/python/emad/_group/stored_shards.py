@@ -135,7 +135,7 @@ def _at_common_step(plan: Plan, clients: Clients, model: str, newest: StoredShar
         if len(kept) == len(sources):
             return newest._replace(sources=kept, step=step)
     places = ", ".join(f"{plan.node_of(number)} is at step {average.step}" for number, average in sources.items())
-    raise LostError(f"the nodes have no step of '{model}' in common: {places}")
+    raise LostError(f"the nodes have no step of '{model}' in common, so their shards cannot be combined: {places}")
 
 
 def _gather(plan: Plan, clients: Clients, query: Callable[[int, Client], T]) -> dict[int, T]:

@@ -47,8 +47,8 @@ def surplus_error(name: str, unfilled: Iterable[str]) -> ManifestError:
     """
     lacking = next((f", and the state lacks the model's '{one}'" for one in unfilled), "")
     return ManifestError(
-        f"the state has a tensor '{name}' that is not in the model{lacking}. Check that the checkpoint comes from the "
-        "same architecture"
+        f"the loaded state has a tensor '{name}' that is not in the model{lacking}. Check that the checkpoint comes "
+        "from the same architecture"
     )
 
 
@@ -178,8 +178,8 @@ def loaded_by(
         raise StateError(str(error)) from None
     except KeyError as error:
         raise StateError(
-            f"the state lacks {error}, a key that the model's load_state_dict() needs: load a complete state_dict of "
-            "this model"
+            f"the loaded state lacks {error}, a key that the model's load_state_dict() needs: load a complete "
+            "state_dict of this model"
         ) from error
     loaded = _tensors_of(copied)
     unexpected = [name for name in getattr(answer, "unexpected_keys", ()) if canonical_name(name) not in loaded]

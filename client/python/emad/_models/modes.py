@@ -101,8 +101,8 @@ class Modes:
     def _enter(self) -> None:
         for path in [path for path, layer, mode in self._skipped if layer.training != mode][:1]:
             text = (
-                "may change its weights in train() or eval(), but emad cannot switch its mode, because its train() "
-                "does not have the usual signature train(mode)"
+                "may change its weights in train() or eval(), and emad cannot switch it to training mode, because "
+                "its train() does not have the usual signature train(mode)"
             )
             warn(
                 f"'{path or 'the model'}' {text}: put that module in training mode before you use the EMA", ModelWarning

@@ -34,7 +34,7 @@ class ParamGather:
         """Returns whether an EMA update would now read other ranks' stale parameter slices. Warns the first time."""
         is_late = any(_is_pending(wrapper()) for wrapper in self._wrappers) if self._wrappers else False
         if is_late and self._warning.take():
-            effect = "so the EMA gets the other ranks' slices one step late"
+            effect = "so the EMA averages weights that are partly one step old"
             warn(f"'{name}': {_CAUSE}, {effect}. For an exact EMA, call {_SYNC} before the update", ModelWarning)
         return is_late
 
@@ -43,7 +43,7 @@ def check_gathered(parameters: Iterable[torch.Tensor]) -> None:
     """Raises ArgumentError if an all-gather is pending, because swapping in the EMA would then alter training."""
     if any(map(_is_pending, _overlapping(parameters))):
         raise ArgumentError(
-            f"{_CAUSE}, so swapping the EMA in now would change the training. First call {_SYNC}, or "
+            f"{_CAUSE}, so swapping the EMA in now would corrupt the weights being trained. First call {_SYNC}, or "
             "disable_forward_pre_hook() as Megatron's own evaluation does"
         )
 

@@ -60,8 +60,8 @@ def saved_as(module: torch.nn.Module, shapes: Mapping[str, Sequence[int]]) -> di
         except Exception as error:  # noqa: BLE001
             # A conversion may fail on meta tensors, and that must not stop training.
             _log.info(
-                "'emactl export --like' will match the tensors of %s by name only, because emad could not work out "
-                "how save_pretrained() converts them: %s",
+                "'emactl export --like' may be unable to write some tensors of %s, because emad could not work out "
+                "how save_pretrained() renames or fuses them: %s",
                 type(model).__name__,
                 error,
             )
@@ -118,7 +118,8 @@ def _reverting(model: Any) -> Any:
         if int(version.partition(".")[0]) >= 5:
             warn(
                 f"with transformers {version}, 'emactl export --like' matches tensors by name only, so it cannot "
-                "write those that transformers renames or fuses",
+                "write those that transformers renames or fuses. For such a model, load the EMA into it and call "
+                "save_pretrained()",
                 ModelWarning,
             )
         return _revert_renaming if getattr(model, "_checkpoint_conversion_mapping", None) else None

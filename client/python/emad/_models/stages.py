@@ -64,8 +64,8 @@ class Stages(torch.nn.ModuleList):
             for name, tensor in _state_tensors(stage):
                 if owners.setdefault(name, tensor) is not tensor:
                     raise ManifestError(
-                        f"two stages of the pipeline have different tensors called '{name}'. Keep the names of the "
-                        "whole model in each stage, as a torch.nn.ModuleDict of layers does"
+                        f"two stages of the pipeline have different tensors called '{name}'. Give each layer a name "
+                        "that is unique across stages, for example by keeping the layers in a torch.nn.ModuleDict"
                     )
         self.register_load_state_dict_post_hook(Stages._unnumber)  # type: ignore[no-untyped-call]
 

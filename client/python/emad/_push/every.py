@@ -94,11 +94,17 @@ class Every:
             RuntimeError,
         ) as error:
             self.chosen = 1
-            _log.warning("'%s': using every=1, because the ranks could not agree on a value: %s", name, error)
+            _log.warning(
+                "'%s': using every=1 (an EMA update at each step), because the ranks could not agree on an interval: "
+                "%s",
+                name,
+                error,
+            )
         if self.chosen > 1:
             why = "copying the weights at every update slows another rank down" if found is None else _measured(found)
             _log.warning(
-                "'%s': using every=%d from now on: %s. Pass every=1 to average the weights at each update.",
+                "'%s': using every=%d from now on: %s. The EMA now samples the weights only at that interval; pass "
+                "every=1 to average every step.",
                 name,
                 self.chosen,
                 why,
@@ -110,8 +116,8 @@ class Every:
             return
         if (found := self._pace.add(time.monotonic(), cost, is_snapshot, self.value)) is not None:
             self._pace_warning.warn(
-                f"'{name}' slows the training down: {_measured(found)}. Pass every={found.every} to avoid that "
-                f"(currently every={self.value}).",
+                f"'{name}' slows the training down: {_measured(found)}. Pass every={found.every} to update the EMA "
+                f"less often (currently every={self.value}).",
                 PerformanceWarning,
             )
 

@@ -90,8 +90,8 @@ class Missed:
         self._total, self._skipped = Counts(), 0
         if skipped:
             _log.warning(
-                "'%s': %d of its updates were skipped because the daemon lagged behind training. Update less often, "
-                "or give the daemon more CPU",
+                "'%s': %d of its updates were skipped because the daemon lagged behind training. Update less often "
+                "(every=), or give the daemon more CPU",
                 self.name,
                 skipped,
             )

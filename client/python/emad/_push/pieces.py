@@ -67,7 +67,10 @@ def manifest_of(
     buffers, marked = set(buffers), set(marked)
     for name in [*pieces, *sorted(buffers | marked)]:
         if name not in tensors:
-            raise ValueError(f"'{name}' is named in pieces=, buffers= or marked=, but there is no tensor of that name")
+            raise ValueError(
+                f"'{name}' is named in pieces=, buffers= or marked=, but there is no tensor of that name: correct the "
+                "name, or remove it there"
+            )
     lists = listed(pieces)
     by_name = {source.name: source for source in sources}
     entries: list[CTensor] = []

@@ -94,5 +94,5 @@ class Stages:
 
     def _open_handle(self) -> c_void_p:
         if not self.handle:
-            raise ClosedError(f"the trainer of '{self.model}' is closed")
+            raise ClosedError(f"the trainer of '{self.model}' is closed: create a new one with Client.trainer()")
         return self.handle

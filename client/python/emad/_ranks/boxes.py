@@ -93,7 +93,7 @@ def boxes_of(tensor: Any) -> list[Box]:
     if held != found:
         raise TypeError(
             f"a DTensor with placements {tensor.placements} has the local shape {list(found)}; expected {list(held)}. "
-            "emad does not support this way of sharding"
+            "emad does not support this way of sharding: shard the tensor as distribute_tensor() does"
         )
     return [
         Box(tuple(first for first, _, _ in box), tuple(count for _, count, _ in box), tuple(at for _, _, at in box))

@@ -145,9 +145,9 @@ class Meeting:
             answer = answers.get_nowait()
             if answer == b"all":
                 return
-            trouble = f"the first rank cannot be reached: {answer!s}"
+            trouble = f"the rank that coordinates the job cannot be reached: {answer!s}"
             if answer == b"late":
-                trouble = f"{_named(lambda: self._missing_at(call))} did not call it within {seconds:g} s"
+                trouble = f"{_named(lambda: self._missing_at(call))} did not make this call within {seconds:g} s"
         raise TimeoutError(
             f"{what} needs all {len(self._names)} ranks when several nodes average a model together, and {trouble}. "
             "If a host is lost, start the training again without it: torchrun does so with --max-restarts"

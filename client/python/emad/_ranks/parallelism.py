@@ -28,14 +28,16 @@ def contradiction(record: str, placement: Placement) -> str:
     saved = {name: [NodeBox(key, *map(tuple, numbers)) for key, *numbers in boxes] for name, boxes in rows}
     for name in filter(saved.__contains__, here):
         if {*map(_position, here[name])} != {*map(_position, saved[name])}:
-            return f"'{name}' is {_text(saved[name])} in the state, but {_text(here[name])} on this rank"
+            return f"'{name}' is {_text(saved[name])} in the loaded state, but {_text(here[name])} on this rank"
     for own, others, lacking in ((here, saved, "the state"), (saved, here, "this rank")):
         shapes = {box.tensor: box.shape for boxes in others.values() for box in boxes}
         # Compare positions and not names, because tied weights have two names.
         held = {_position(box) for boxes in others.values() for box in boxes}
         for box in (box for name, boxes in own.items() if name not in others for box in boxes):
             if shapes.get(box.tensor) == box.shape and _position(box) not in held:
-                return f"{lacking} has other shards of tensor '{box.tensor}', but not {box.name}"
+                return (
+                    f"{lacking} lacks the shard {box.name} of tensor '{box.tensor}', and has other shards of it instead"
+                )
     return ""
 
 

@@ -81,13 +81,15 @@ def load(
     unreadable = [canonical_name(one.name) for one in Places(unwrap(module)).left_out if is_unreadable(one.raw())]
     if strict and (surplus := unknown - keys - set(unreadable)):
         name = min(surplus)
-        raise ManifestError(f"tensor '{name}' is in the EMA, but not in the module; strict=False leaves it out")
+        raise ManifestError(f"tensor '{name}' is in the EMA, but not in the module; pass strict=False to skip it")
     lacks = json.loads(metadata.get("emad.attributes") or "{}").get(LACKS, {})
     if strict and (absent := sorted(unknown & keys)):
         first = held.get(absent[0]) or held[by_key(held)[absent[0]][0][0]]
         more = f", nor are {len(absent) - 1} others" if absent[1:] else ""
         text = f"tensor '{absent[0]}' is in the module, but not in the EMA{more}"
-        why = _why_dropped(absent[0], first, metadata) or lacks.get("why", "the EMA was made without these tensors")
+        why = _why_dropped(absent[0], first, metadata) or lacks.get(
+            "why", "these tensors were not included when the EMA was created"
+        )
         raise ManifestError(f"{text}: {why}. With strict=False the module keeps its own values for them")
     if strict and lacks:
         text = f"the EMA lacks {lacks['count']} entries of the model's state_dict, such as '{lacks['first']}'"
@@ -103,7 +105,7 @@ def _why_dropped(name: str, held: Held, metadata: Mapping[str, str]) -> str:
     specification = ";".join(filter(None, (metadata.get("emad.schedule"), metadata.get("emad.rules"))))
     is_float = held.dtype.is_floating_point
     if action_for(specification, name, is_float=is_float) == "drop":
-        return f"a drop= rule of the EMA's schedule '{specification}' leaves them out"
+        return f"a drop= rule of the EMA's schedule '{specification}' excludes those tensors"
     is_dropped = bool(specification) and drops(specification, name, is_float=is_float, is_buffer=held.is_buffer)
     return f"the EMA's schedule '{specification}' keeps no buffers" if is_dropped else ""
 
@@ -214,9 +216,9 @@ def whole_of(tensor: Any) -> torch.Tensor:
             parts = transfer.share(parts, tensor.device_mesh.get_group(dimension), lambda _: True)
     if sum(math.prod(extent) for _, extent in {(box.offset, box.extent) for box, _ in parts}) < math.prod(shape):
         raise ManifestError(
-            f"the ranks together have only a part of a tensor of shape {list(shape)}, perhaps because every rank "
-            "loaded the same rank's file. Save the state with torch.distributed.checkpoint, or in a file for each "
-            "rank"
+            f"the state_dicts that the ranks loaded cover only a part of a tensor of shape {list(shape)}, perhaps "
+            "because every rank loaded the same rank's file. Save the state with torch.distributed.checkpoint, or in "
+            "a file for each rank"
         )
     whole = torch.empty(shape, dtype=own.dtype, device="cpu")
     put_together(whole, [(box, to_cpu(values)) for box, values in parts])
@@ -278,6 +280,6 @@ def value_of(held: Held, given: Any, box: Box) -> torch.Tensor:
         if (one.offset, one.extent) == (box.offset, box.extent):
             return one.in_own(local_of(given))
     raise ManifestError(
-        f"tensor '{held.name}' of the state is sharded differently than the model: load the state with the "
+        f"tensor '{held.name}' is sharded differently in the loaded state than in the model: load the state with the "
         "parallelism that saved it"
     )

@@ -36,7 +36,8 @@ def warn_differences(model: str, parts: Sequence[Standing]) -> None:
         if any(abs(a - b) > _APART for a, b in zip(part.steps, oldest.steps)):
             warn(
                 f"'{model}': the shard at {part.node} covers fewer updates than the EMA's other shards: its daemon "
-                f"lost that shard, and has averaged only {part.updates} updates since"
+                f"lost that shard, and has averaged only {part.updates} updates since. The difference fades as "
+                "training continues"
             )
         if part.step < latest:
             warn(

@@ -361,8 +361,8 @@ class Actions:
         self._session.adapt()
         if not is_new:
             text = (
-                "'%s': the stored run had other schedules; from now on the EMA uses the schedules that this script "
-                "passes"
+                "'%s': the resumed run was trained with other decay schedules; from now on the EMA uses the "
+                "schedules that this script passes"
             )
             _log.warning(text, self._session.name)
 
@@ -384,7 +384,9 @@ class Actions:
                 session.bring_back(run)
             except Error as error:
                 advice = f"{rollback_command(session.name, run)} restores it later"
-                text = f"this checkpoint belongs to an archived run, which cannot be restored now: {error}. {advice}"
+                text = (
+                    f"the loaded checkpoint belongs to an archived run, which cannot be restored now: {error}. {advice}"
+                )
                 warn(f"'{session.name}': {text}", ResumeWarning)
                 return False
             finally:

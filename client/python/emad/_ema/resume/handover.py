@@ -74,7 +74,7 @@ class Handover:
         def register() -> None:
             epochs = [row["epoch"] for row in (session.show() or {}).get("ranks", ())]
             is_fenced = session.trainer is not None and self.epoch() not in epochs
-            if any(topology.gather("check that all ranks are still registered with the daemon", is_fenced)):
+            if any(topology.gather("check that all ranks can still update the EMA", is_fenced)):
                 self._resumer.reclaim(kept[1])
 
         if session.record.phase is Phase.DISPLACED:

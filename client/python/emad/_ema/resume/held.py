@@ -52,7 +52,9 @@ class Held(NamedTuple):
         """Returns a profile as the daemon would serve it. A profile that the state lacks gets the main one's values."""
         main, known = session.options.profile, self._profiles(session)
         if profile is not None and profile not in known:
-            text = f"'{session.name}' has no profile '{profile}'; it has: {', '.join(known)}"
+            text = (
+                f"'{session.name}' has no profile '{profile}' (an EMA named in profiles=); it has: {', '.join(known)}"
+            )
             raise error_from(NoProfileError.code, NoProfileError.name, text)
         profile = profile or main
         return as_served(session, self.dtypes.get(profile, {}), self.views.get(profile, self.views[main]))

@@ -68,7 +68,7 @@ class Inquiry:
         sees_loads = is_trained and (bool(session.optimizers) or not session.source.is_flat)
         mine = is_created, may_restore and bool(session.history().get("archived")), sees_loads
         are_created, have_archives, see_loads = zip(
-            *topology.gather("share the result of registering with the daemon", mine)
+            *topology.gather("check whether the daemon already has a run of this name", mine)
         )
         self._actions.is_created, self._all_see_loads = all(are_created), all(see_loads)
         facts = self._facts("construction", script, exchange(session, Observation(*script.optimizer())))

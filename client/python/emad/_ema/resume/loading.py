@@ -22,10 +22,12 @@ T = TypeVar("T")
 
 _NOT_FINITE = "holds NaN or infinity"
 _WITHOUT_FILES = (
-    "If the parallelism has changed, pass resume='adapt' and do not load the ranks' files: the daemon has the EMA of "
-    "the whole model"
+    "If the parallelism has changed, pass resume='adapt' and skip ema.load_state_dict(): the EMA then resumes from "
+    "the daemon, which has it for the whole model"
 )
-_SAME_PARALLELISM = "Unless all ranks give the EMA the same name=, it can be resumed only with the same parallelism"
+_SAME_PARALLELISM = (
+    "Resume with the same parallelism as before. Changing it works only if all ranks gave the EMA the same name="
+)
 
 
 def incoming_of(session: Session, state: State, is_loaded: bool, is_callback: bool) -> Incoming:
@@ -90,7 +92,7 @@ def _flaw_in(session: Session, profiles: Mapping[str, Tensors]) -> str:
     for profile, values in profiles.items():
         dtypes = kept.get(profile, {})
         for name, value in values.items():
-            text = f"the state is not loaded into '{session.name}': its tensor '{name}'"
+            text = f"the state_dict is not loaded into '{session.name}': its tensor '{name}'"
             is_kept = dtypes.get(tensor_of(session, name)) is not None and modules.canonical_name(name) not in infinite
             for box, weight in zip(boxes_in({name: value}), boxes_in({name: weights[name]})):
                 if box.shape != weight.shape:
@@ -171,7 +173,7 @@ def _warn_lacking(name: str, lacking: Sequence[str], is_callback: bool) -> None:
     In a Lightning or Transformers callback, the framework has already accepted the checkpoint, so training continues.
     """
     others = f", nor {len(lacking) - 1} other tensors" if len(lacking) > 1 else ""
-    text = f"the state has no values for '{lacking[0]}' of the model{others}"
+    text = f"the loaded state has no values for '{lacking[0]}' of the model{others}"
     if not is_callback:
-        raise StateError(f"{text}. Pass resume='adapt' to start their EMA from the model's values")
-    warn(f"'{name}': {text}, so their EMA starts from the model's values", ResumeWarning)
+        raise StateError(f"{text}. Pass resume='adapt' to start the EMA of the missing tensors from the model's values")
+    warn(f"'{name}': {text}, so the EMA of the missing tensors starts from the model's values", ResumeWarning)

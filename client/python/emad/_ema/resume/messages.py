@@ -12,7 +12,9 @@ from .decision import Action, Decision, Facts, Reason
 _log = logging.getLogger("emad")
 
 EXACT = "For an exact resume, save ema.state_dict() in your checkpoint and restore it with ema.load_state_dict()"
-_LATE = "To start an EMA late, create it with the model, with begin= in its schedule, as in 'yolo:begin=1000'"
+_LATE = (
+    "If you meant to start averaging late, create the EMA before training, with a schedule such as 'yolo:begin=1000'"
+)
 _WAYS_OUT = "Pass resume='must' to continue the stored run, or resume='never' to start a new one"
 READ = (
     "This EMA was read before its first update, and returned the values and update count of a stored run that may "
@@ -20,7 +22,7 @@ READ = (
 )
 RAW = (
     "This EMA was read before its first update, and returned the model's raw weights instead of the stored EMA. If "
-    f"this job resumes the stored run, those were the wrong values. {_WAYS_OUT}"
+    f"you meant to resume, results computed from that read are wrong. {_WAYS_OUT}"
 )
 NOT_COMPARED = (
     "Another job is now training under this EMA's name, so emad cannot check whether the loaded weights belong to a "
@@ -36,16 +38,19 @@ OTHER_TENSORS = (
     "or resume='never' to start a new run"
 )
 _RERUN = (
-    "This process has trained an EMA with the same name= before. The new EMA continues it from step {}, whereas an "
-    "in-process EMA would start anew. Pass resume='never' to start anew, or resume='must' to continue"
+    "This process has trained an EMA with the same name= before. The new EMA continues it from step {} instead of "
+    "starting anew. Pass resume='never' to start anew, or resume='must' to continue without this warning"
 )
 
 _NEW_RUN = {
     Reason.MISMATCH: "the model has other tensors than the existing run; resume='adapt' keeps the matching ones",
-    Reason.INITIAL_WEIGHTS: "the model has the initial weights of the existing run",
+    Reason.INITIAL_WEIGHTS: "the model has the initial weights of the existing run, so training seems to start over",
     Reason.OTHER_WEIGHTS: "the weights do not match the existing run",
-    Reason.SIMILAR_WEIGHTS: "the weights only resemble the existing run, and do not equal its weights at any step",
-    Reason.FRESH_OPTIMIZER: "the weights are from the middle of a stored run, but no optimizer state was loaded",
+    Reason.SIMILAR_WEIGHTS: "the weights only resemble the existing run, and match none of its steps exactly",
+    Reason.FRESH_OPTIMIZER: (
+        "the weights are from the middle of a stored run, but no optimizer state was loaded, so this looks like "
+        "fine-tuning and not like a resume"
+    ),
     Reason.UNKNOWN_WEIGHTS: (
         "the weights only resemble the existing run, and that run has no saved EMA from this step or earlier"
     ),
@@ -63,9 +68,9 @@ def of_read(facts: Facts, decision: Decision) -> str:
 
 def of_lacking(facts: Facts, decision: Decision, profiles: list[str]) -> str:
     is_kept = decision.action is not Action.START_NEW and not facts.replaces
-    stored = "keep the daemon's latest values, or else " if is_kept else ""
+    stored = "keep their values in the daemon if it has any, and otherwise " if is_kept else ""
     return (
-        f"the loaded state lacks the profiles {profiles} (additional EMAs from profiles=), which {stored}start from "
+        f"the loaded state lacks the profiles {profiles} (additional EMAs from profiles=). They {stored}start from "
         f"the main EMA's values. {EXACT}"
     )
 
@@ -104,7 +109,7 @@ def report(name: str, facts: Facts, decision: Decision, cause: str, archived_run
     def previous() -> str:
         what = f"part of the run from step {kept + 1} to {before}" if goes_back else f"run as it was at step {before}"
         if not facts.is_archiving:
-            return f"The {what} is gone, because the daemon has no state directory"
+            return f"The {what} is gone, because the daemon has no state directory to archive it in"
         return f"The {what} is archived; {rollback_command(name, archived_run())} restores it"
 
     is_guess = decision.is_guess or (
@@ -121,10 +126,10 @@ def report(name: str, facts: Facts, decision: Decision, cause: str, archived_run
         text = (
             f"A new EMA starts, because the stored one cannot be resumed: {facts.loss}. Its shards are archived, and "
         )
-        text += f"{rollback_command(name, None)} restores each at its daemon. {EXACT}"
+        text += f"{rollback_command(name, None)} restores them if you run it on each node. {EXACT}"
     elif reason is Reason.NO_RUN and updates and facts.loaded is not None and facts.loaded.is_resumed:
         text = f"Resuming the EMA at step {updates} from the loaded state; the run's earlier scores, best versions and "
-        text += "snapshots are not in this state directory"
+        text += "post-hoc snapshots are unavailable, because they are not in this state directory (EMAD_STATE_DIR)"
     elif reason is Reason.NO_EMA_OF_STEPS:
         steps = "steps" if facts.optimizer_steps is None else f"{facts.optimizer_steps} steps"
         is_exact = False
@@ -144,15 +149,16 @@ def report(name: str, facts: Facts, decision: Decision, cause: str, archived_run
     elif reason is Reason.RUN_IS_AHEAD:
         is_exact = False
         text = (
-            f"Training begins at step {updates}, but the EMA is at step {before} already, and skips updates until then. "
-            "rewind='back' rolls it back, rewind='continue' keeps its values, and resume='never' starts a new one"
+            f"Training begins at step {updates}, but the EMA is at step {before} already, and skips updates until "
+            "then. Pass rewind='back' to roll the EMA back, rewind='continue' to keep averaging from its current "
+            "values, or resume='never' to start a new one"
         )
     elif reason is Reason.NEWEST_WEIGHTS:
         text = f"Resuming the EMA at step {updates}"
     elif reason is Reason.FRESH_OPTIMIZER:
         text = (
             f"Resuming the EMA at step {updates}, because the model's weights match the run's latest step, although "
-            "the optimizer is fresh"
+            "no optimizer state was loaded"
         )
     elif reason is Reason.UNTRACKED:
         text = (
@@ -163,7 +169,7 @@ def report(name: str, facts: Facts, decision: Decision, cause: str, archived_run
         text = f"Resuming the EMA at step {updates}; resume='never' starts a new one"
     elif reason is Reason.ARCHIVED_RUN:
         text = "Restored the archived run that this checkpoint belongs to" + (
-            f". The run that was current, at step {before}, is archived instead" if before else ""
+            f". The run that had this name until now, at step {before}, is archived instead" if before else ""
         )
     elif reason in (Reason.OWN_STATE, Reason.PROBABLY_OWN_STATE):
         text = f"Resuming the EMA at step {updates} from the loaded state"
@@ -175,8 +181,8 @@ def report(name: str, facts: Facts, decision: Decision, cause: str, archived_run
             text += f". {previous()}"
         if reason is Reason.PROBABLY_OWN_STATE:
             text += (
-                ". The loaded state does not record which run saved it, so emad assumes the current run, and keeps "
-                "that run's scores up to the loaded step"
+                ". The loaded state does not record which run saved it, so emad treats it as a checkpoint of the "
+                "current run, and keeps the scores recorded up to that step"
             )
     elif reason is Reason.OTHER_STATE:
         text = f"The loaded EMA (step {updates}) comes from another run. {previous()}, with its scores"
@@ -193,9 +199,10 @@ def report(name: str, facts: Facts, decision: Decision, cause: str, archived_run
         is_exact, text = False, _RERUN.format(updates)
     displaces_steps = goes_back or (reason is Reason.OTHER_STATE and facts.loaded is not None)
     if cause and displaces_steps:
-        is_exact, text = (
-            False,
-            f"The job has {cause} the EMA that it had loaded, so that EMA now replaces the stored one. {text}",
+        is_exact = False
+        text = (
+            "The EMA from load_state_dict() now replaces the one stored under this name, because this job has "
+            f"{cause} it. {text}"
         )
     if not text:
         return False
@@ -217,5 +224,5 @@ def _position(facts: Facts, decision: Decision) -> str:
     step = decision.step if decision.action is Action.ROLL_BACK else facts.current.step
     if step == decision.updates:
         return f"Resuming the EMA at step {step}"
-    skipped = f", which skips updates until step {step}" if step > decision.updates else ""
+    skipped = f"; the EMA skips updates until step {step}" if step > decision.updates else ""
     return f"Resuming at step {decision.updates} with the nearest EMA that was saved, from step {step}{skipped}"

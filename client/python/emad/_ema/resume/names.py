@@ -129,7 +129,7 @@ def taking_again(session: Session, waits: bool, leave: Callable[[], None], join:
     use. This is a collective: all ranks must call it.
     """
     topology, has_name = session.topology, True
-    is_given_back = not all(topology.gather("check that all ranks still own the EMA's name", session.has_name))
+    is_given_back = not all(topology.gather("check that no other job has taken the EMA's name", session.has_name))
     is_unregistered = session.record.mismatch in ("layout", "tensors")
     with contextlib.ExitStack() as stack:
         if is_given_back:

@@ -111,7 +111,7 @@ def _similar_runs(session: Session, current: Run, loaded: Tensors) -> set[str]:
     topology, parts = session.topology, parts_of(loaded)
     mine = lineage.first_branch(current.branches), _samples(session) if topology.rank == 0 else []
     votes: Counter[str] = Counter()
-    for run, samples in topology.gather("collect sample values of the stored shards", mine):
+    for run, samples in topology.gather("compare the loaded state_dict with each node's stored EMA", mine):
         for box, numbers in samples:
             stored = torch.tensor(numbers, dtype=torch.float64, device="cpu")
             own = [part for part in parts.get(box.tensor, ()) if part[0].shape == box.shape]

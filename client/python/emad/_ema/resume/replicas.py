@@ -347,10 +347,14 @@ class Follower(Resumer):
         elif self.held is None and note.loads > self._loads:
             self._has_loaded = False
             text = (
-                "rank 0 has loaded another state_dict, so this rank now reads rank 0's EMA instead of the state_dict "
-                "that it loaded itself"
+                "this rank's load_state_dict() was overridden: all ranks share one EMA, and rank 0 has loaded "
+                "another state_dict into it since"
             )
-            warn(f"'{self._session.name}': {text}. Call dist.barrier() before load_state_dict()", ResumeWarning)
+            warn(
+                f"'{self._session.name}': {text}. Load the same state_dict on all ranks, and call dist.barrier() "
+                "before each load",
+                ResumeWarning,
+            )
 
     def _await(self, is_wanted: Callable[[Note], bool]) -> Note:
         """Waits for a Note from rank 0 that satisfies `is_wanted`.

@@ -164,11 +164,14 @@ def _leave(client: Client, name: str, run: str, rank: int, leave: Callable[[], N
             if note.failure is not None and current not in ("", note.run):
                 raise note.failure
             if current and current == note.run != run:
-                text = "'%s': The job has made no update, so the stored EMA is restored: the run is at step %d again"
+                text = (
+                    "'%s': The job has made no update, so emad has undone its changes to the stored EMA: the run is "
+                    "at step %d again"
+                )
                 _log.warning(text, name, step, extra={"reason": "undone"})
     except Error as error:
         text = (
-            "'%s': The job has made no update, but the earlier run stays archived, because restoring it failed: %s. "
-            "%s restores it"
+            "'%s': This job archived the earlier run and then made no update. Restoring that run failed: %s. %s "
+            "restores it"
         )
         _log.warning(text, name, error, rollback_command(name, note.run), extra={"reason": "not_undone"})

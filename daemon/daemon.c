@@ -85,8 +85,8 @@ static int service_start(struct daemon *daemon, struct reason *reason)
 	daemon->connection_count_max = settings.connection_count_max;
 	if (settings.open_file_count_max > 0)
 		snprintf(daemon->few_files, sizeof daemon->few_files,
-		         "; the limit of %" PRIu64 " open files allows only %" PRIu64 " segments and %" PRIu64 " "
-		         "connections",
+		         "; the limit of %" PRIu64 " open files allows only %" PRIu64 " shared memory segments and "
+		         "%" PRIu64 " connections",
 		         settings.open_file_count_max, settings.segment_count_max, settings.connection_count_max);
 	code = service_create(&host, &settings, &daemon->facts, &daemon->service);
 	return code ? reason_set(reason, code, "not enough memory to start") : 0;
@@ -115,7 +115,10 @@ static int start(struct daemon *daemon, struct reason *reason)
 	if (code == -ENOMEM)
 		return reason_set(reason, code, "not enough memory to start");
 	if (code)
-		return reason_set(reason, code, "cannot use the descriptors that LISTEN_FDS and LISTEN_FDNAMES announce: %s", strerror(-code));
+		return reason_set(reason, code,
+		                  "cannot use the file descriptors that the service manager passed (LISTEN_FDS, "
+		                  "LISTEN_FDNAMES): %s; if you start emad by hand, unset these variables",
+		                  strerror(-code));
 	daemon->attach_listener_fd = systemd_listener(&daemon->handed, "attach", SOCK_SEQPACKET);
 	descriptors_raise();
 	code = runtime_open(daemon->config->runtime_dir, &daemon->runtime, reason);

@@ -135,8 +135,9 @@ static int network_start(struct daemon *daemon, struct reason *reason)
 			         "other hosts cannot reach the daemon, because %.200s is in use: use another port",
 			         url);
 		if (does_without)
-			snprintf(text, sizeof text, "%s: other hosts cannot reach this daemon there, and it continues without that "
-			         "address", reason->text);
+			snprintf(text, sizeof text,
+			         "%s; the daemon continues without that address, so other hosts cannot reach this "
+			         "daemon there", reason->text);
 		else
 			snprintf(text, sizeof text, "serves at %s", url);
 		daemon_log_say(&daemon->daemon_log, does_without ? EVENT_WARNING : EVENT_NOTICE, text);
@@ -198,7 +199,9 @@ int sockets_renew(struct daemon *daemon, struct reason *reason)
 		return 0;
 	code = attach_stands(daemon->attach) ? 0 : attach_renew(daemon->attach);
 	if (code)
-		return reason_set(reason, code, "the sockets in '%s' are gone, and cannot be recreated: %s", daemon->runtime.path,
+		return reason_set(reason, code,
+		                  "the sockets in '%s' are gone, and cannot be recreated: %s; new clients cannot "
+		                  "connect until that is fixed", daemon->runtime.path,
 		                  strerror(-code));
 	transport_renew(daemon->transport);
 	return 1;

@@ -137,13 +137,15 @@ static int notifier_start(struct daemon *daemon, struct reason *reason)
 	const int code = systemd_notifier_start(&daemon->notifier);
 
 	if (systemd_lacks_library())
-		daemon_log_say(&daemon->daemon_log, EVENT_WARNING, "libsystemd.so.0 cannot be loaded, so readiness notification, socket "
-		               "activation and the fd store are off: install it (Debian: libsystemd0)");
+		daemon_log_say(&daemon->daemon_log, EVENT_WARNING,
+		               "libsystemd.so.0 cannot be loaded, so systemd cannot see that the daemon is ready, "
+		               "pass it sockets, or keep its EMAs across a restart: install it (Debian: libsystemd0)");
 	if (!daemon->segments_dir[0] && systemd_lacks_store())
 		daemon_log_say(
 			&daemon->daemon_log, EVENT_WARNING,
-			"the service manager offers no fd store, so a crash or a restart loses all updates since the last "
-			"checkpoint: set FileDescriptorStoreMax= in a systemd unit, or use --segments-dir");
+			"the service manager offers no fd store to keep the EMAs in memory, so a crash or a restart "
+			"loses all updates since the last checkpoint: set FileDescriptorStoreMax= in a systemd unit, "
+			"or use --segments-dir");
 	return code ? reason_set(reason, code, "cannot create the thread that notifies systemd: %s: %s", strerror(-code), thread_room_hint()) : 0;
 }
 
@@ -217,7 +219,9 @@ int threads_recover_memory(struct daemon *daemon, struct reason *reason)
 	}
 	code = service_recover_memory(daemon->service, &now, found.segments, found.count);
 	free(found.segments);
-	return code ? reason_set(reason, code, "not enough memory to recover %" PRIu32 " segments of an earlier daemon",
+	return code ? reason_set(reason, code,
+	                         "not enough memory to recover the previous daemon's EMAs (%" PRIu32 " shared memory "
+	                         "segments): free some memory, and restart the daemon",
 	                         found.count) : 0;
 }
 

@@ -145,7 +145,9 @@ static void section_begin(struct reading *reading, char *name)
 	if (section_is_second(reading, whole))
 		return;
 	if (pattern && !(reading->defaults = config_section(reading->config, pattern))) {
-		fault(reading, "too many sections at [%.80s]: at most %d are allowed", whole, DEFAULTS_COUNT_MAX);
+		fault(reading,
+		      "too many sections at [%.80s]: at most %d are allowed; merge or remove some",
+		      whole, DEFAULTS_COUNT_MAX);
 		return;
 	}
 	if (pattern && config_section_is_doubtful(reading->config, reading->defaults, &reason))
@@ -206,7 +208,8 @@ static void key_take(struct reading *reading, const char *name, const char *valu
 	if (index < 0) {
 		key_unknown(reading, name);
 	} else if (reading->lines[index]) {
-		fault(reading, "duplicate key [%s] %s, first seen in line %u", reading->section, name,
+		fault(reading,
+		      "duplicate key [%s] %s, first seen in line %u: remove one of them", reading->section, name,
 		      reading->lines[index]);
 	} else {
 		reading->lines[index] = reading->line;
@@ -310,8 +313,8 @@ static void line_go_on(struct reading *reading, char *text)
 		return;
 	if (reading->passed >= 0) {
 		reason_set(&why, 0,
-		           "this indented line continues %s, but follows a commented-out %s=: if the line belongs to "
-		           "the commented-out key, comment it out too",
+		           "this indented line continues %s, not the commented-out %s= above it: if that is not "
+		           "intended, comment it out too",
 		           config_keys[reading->last].name, config_keys[reading->passed].name);
 		doubt(reading, reading->section, &why);
 	}
@@ -395,7 +398,7 @@ static bool line_read(struct reading *reading)
 	if (holds_nul)
 		fault(reading, "the line holds a NUL byte: remove it, and save the file as plain text");
 	else if (count > LINE_BYTES_MAX + 1 && !is_comment(reading->text))
-		fault(reading, "the line has %zu bytes, and at most %d are allowed", count, LINE_BYTES_MAX);
+		fault(reading, "the line has %zu bytes, and at most %d are allowed: shorten it", count, LINE_BYTES_MAX);
 	else
 		line_take(reading);
 	return true;
@@ -424,7 +427,9 @@ static void file_read(struct config *config, const char *path, const struct conf
 	struct reading *reading;
 
 	if (config->file_count == CONFIG_FILE_COUNT_MAX || strlen(path) >= CONFIG_PATH_BYTES_MAX) {
-		config_fault(faults, STATUS_EARGUMENT, "'%.120s' was not read: at most %d files, with paths of at most %d bytes",
+		config_fault(faults, STATUS_EARGUMENT,
+		             "'%.120s' was not read: the configuration may have at most %d files, with paths of at "
+		             "most %d bytes",
 		             path, CONFIG_FILE_COUNT_MAX, CONFIG_PATH_BYTES_MAX - 1);
 		return;
 	}

@@ -108,7 +108,9 @@ int runtime_renew(struct runtime *runtime, struct reason *reason)
 	if (!code && stat(runtime->path, &facts) != 0)
 		code = -errno;
 	if (code)
-		return reason_set(reason, code, "the runtime directory '%s' is gone, and cannot be recreated: %s", runtime->path,
+		return reason_set(reason, code,
+		                  "the runtime directory '%s' is gone, and cannot be recreated: %s; restart the "
+		                  "daemon with another --runtime-dir", runtime->path,
 		                  strerror(-code));
 	/* Another user may have made it first, to be taken for this daemon. */
 	if (facts.st_uid != runtime->uid && facts.st_uid != geteuid())

@@ -29,8 +29,9 @@ static int mount_check(const struct state_directory *state, struct reason *reaso
 	if (filesystem_is_mounted(state->filesystem.mount_point))
 		return 0;
 	return reason_set(reason, -ENODEV,
-			  "the directory 'checkpoints' is missing, because '%.200s' is not mounted: mount it again, "
-			  "or create the state directory and restart the daemon to continue without it",
+			  "checkpoints cannot be read or written, because '%.200s' is not mounted ('checkpoints' is "
+			  "missing): mount it again, or create the state directory and restart the daemon to "
+			  "continue without the earlier checkpoints",
 			  state->filesystem.mount_point);
 }
 

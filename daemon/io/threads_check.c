@@ -45,6 +45,7 @@ int threads_check(uint32_t count, struct reason *reason)
 		pthread_join(threads[i], NULL);
 	free(threads);
 	return error ? reason_set(reason, -error,
-	                          "connections need %" PRIu32 " threads, but only %" PRIu32 " can be created: %s: %s",
+	                          "the daemon's connections need %" PRIu32 " threads, but only %" PRIu32 " can be "
+	                          "created (%s): %s",
 	                          count, made_count, strerror(error), hint) : 0;
 }

@@ -47,8 +47,10 @@ int token_read(const char *path, char ret_token[WEB_TOKEN_BYTES_MAX + 1], struct
 		                  bytes, TOKEN_BYTES_MIN, WEB_TOKEN_BYTES_MAX);
 	for (size_t i = 0; i < bytes; i++)
 		if (!isgraph((unsigned char)token[i]))
-			return reason_set(reason, STATUS_EARGUMENT, "http-token-file=%s: character %zu of its first line is "
-			                  "not a printable one", path, i + 1);
+			return reason_set(reason, STATUS_EARGUMENT,
+			                  "http-token-file=%s: character %zu of its first line is not a printable "
+			                  "one: use only ASCII letters, digits and punctuation in the token",
+			                  path, i + 1);
 	strcpy(ret_token, token);
 	return 0;
 }

@@ -40,7 +40,9 @@ static int open_locked(const char *path, int *ret_fd, struct reason *reason)
 	const int fd = open(path, O_RDWR | O_CREAT | O_CLOEXEC | O_NOFOLLOW, 0600);
 
 	if (fd < 0 || !lock(fd, USERS_FILE_DAEMON)) {
-		int code = reason_set(reason, -errno, "'%s' cannot be opened and locked: %s", path, strerror(errno));
+		int code = reason_set(reason, -errno,
+		                      "the daemon's lock file '%s' cannot be opened and locked: %s; check its "
+		                      "directory, or choose another with --runtime-dir", path, strerror(errno));
 
 		if (fd >= 0)
 			close(fd);
@@ -95,7 +97,8 @@ int users_file_renew(struct users_file *file, struct reason *reason)
 	removed_prune(file);
 	fds = array_grow(file->removed_fds, file->removed_count, &file->removed_capacity, sizeof *fds);
 	if (!fds)
-		return reason_set(reason, -ENOMEM, "not enough memory to recreate '%s'", file->path);
+		return reason_set(reason, -ENOMEM,
+		                  "not enough memory to recreate the daemon's lock file '%s'", file->path);
 	file->removed_fds = fds;
 	code = open_locked(file->path, &fd, reason);
 	if (code)

@@ -199,7 +199,7 @@ static int metadata_check(const struct image_metadata *metadata, size_t metadata
 		if (!utf8_check(pair->key, strlen(pair->key)) || !utf8_check(pair->value, pair->value_bytes) ||
 		    (pair->value_bytes > 0 && memchr(pair->value, '\0', pair->value_bytes)))
 			return reason_set(reason, STATUS_EARGUMENT,
-			                  "metadata entry %zu must be UTF-8 without NUL characters", i);
+			                  "entry %zu of the EMA's metadata must be UTF-8 without NUL characters", i);
 	}
 	return 0;
 }
@@ -217,7 +217,8 @@ int image_header_write(const struct image *image, uint8_t *region, const struct 
 	write_metadata(&writer, metadata, metadata_count);
 	if (writer.used > json_bytes)
 		return reason_set(reason, STATUS_ELIMIT,
-		                  "the metadata is too large: %zu bytes as JSON, and the limit is %zu",
+		                  "the metadata is too large: %zu bytes as JSON, and the limit is %zu: pass less "
+		                  "metadata",
 		                  writer.used - image->header_fixed_bytes, room);
 	safetensors_write_size(region, json_bytes);
 	memcpy(region + HEADER_SIZE_BYTES, image->header, image->header_fixed_bytes);

@@ -293,7 +293,8 @@ static int head_parse(const char *text, size_t bytes, struct profile *profile, s
 	memcpy(profile->name, text, name_bytes);
 	if (schedule_bytes > SCHEDULE_BYTES_MAX)
 		return reason_set(reason, STATUS_ESCHEDULE,
-				  "profile '%s': the schedule has %zu bytes, at most %d are allowed", profile->name,
+				  "profile '%s': the schedule has %zu bytes, at most %d are allowed; leave out a "
+				  "key, or use fewer digits", profile->name,
 				  schedule_bytes, SCHEDULE_BYTES_MAX);
 	if (memchr(equals + 1, '\0', schedule_bytes))
 		return reason_set(reason, STATUS_ESCHEDULE,
@@ -386,11 +387,15 @@ static int rules_compare(const struct profile *here, const struct profile *model
 			continue;
 		rule_format(&here->rules[i], ours);
 		rule_format(&model->rules[i], theirs);
-		return reason_set(reason, STATUS_EPROFILE, "profile '%s': rule %u is %s here, %s in the stored run",
+		return reason_set(reason, STATUS_EPROFILE,
+		                  "the EMA '%s' treats tensors differently than before: rule %u is %s in this job, "
+		                  "but %s in the stored run",
 				  here->name, i + 1, ours, theirs);
 	}
 	if (here->rule_count != model->rule_count)
-		return reason_set(reason, STATUS_EPROFILE, "profile '%s' has %u rules here, %u in the stored run",
+		return reason_set(reason, STATUS_EPROFILE,
+		                  "the EMA '%s' treats tensors differently than before: it has %u rules (such as "
+		                  "copy=PATTERN) in this job, but %u in the stored run",
 				  here->name, here->rule_count, model->rule_count);
 	return 0;
 }
@@ -400,13 +405,16 @@ static int profile_compare_one(const struct profile *here, const struct profile 
 	char ours[SCHEDULE_BYTES_MAX + 1] = "?", theirs[SCHEDULE_BYTES_MAX + 1] = "?";
 
 	if (strcmp(here->name, model->name) != 0)
-		return reason_set(reason, STATUS_EPROFILE, "the profile is called '%s' here, '%s' in the stored run",
+		return reason_set(reason, STATUS_EPROFILE,
+		                  "the EMA's profile name has changed: it is '%s' in this job, but '%s' in the "
+		                  "stored run",
 				  here->name, model->name);
 	if (schedule_equal(&here->schedule, &model->schedule))
 		return rules_compare(here, model, reason);
 	schedule_format(&here->schedule, ours, sizeof(ours));
 	schedule_format(&model->schedule, theirs, sizeof(theirs));
-	return reason_set(reason, STATUS_EPROFILE, "profile '%s' has the schedule %s here, %s in the stored run",
+	return reason_set(reason, STATUS_EPROFILE,
+	                  "the EMA '%s' has the schedule %s in this job, but %s in the stored run",
 			  here->name, ours, theirs);
 }
 
@@ -420,7 +428,7 @@ int profile_compare(const struct profile *here, uint32_t here_count, const struc
 			return code;
 	}
 	if (here_count != model_count)
-		return reason_set(reason, STATUS_EPROFILE, "there are %u profiles here, %u in the stored run",
+		return reason_set(reason, STATUS_EPROFILE, "this job has %u profiles (EMAs), but the stored run has %u",
 				  here_count, model_count);
 	return 0;
 }

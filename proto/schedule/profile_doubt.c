@@ -50,8 +50,9 @@ static bool decay_is_doubtful(const char *name, const struct schedule *schedule,
 
 		if (strcmp(schedule->kind->keys[i].name, "decay") != 0 || !(decay > 0 && decay <= DECAY_MIN))
 			continue;
-		reason_set(ret_why, 0, "%s: decay=%.6g keeps only that share of the EMA in each update, so the EMA is almost the raw "
-		           "weights. If you mean the share of the new weights, write decay=%.6g", name, decay, 1 - decay);
+		reason_set(ret_why, 0,
+		           "%s: decay=%.6g is so low that the EMA is almost the raw weights. If you meant the share "
+		           "of the new weights in each update, write decay=%.6g", name, decay, 1 - decay);
 		return true;
 	}
 	return false;
@@ -73,7 +74,7 @@ static bool rule_is_hidden(const struct profile *profile, uint32_t rule, struct 
 		if (before->entry == ENTRY_AVERAGE && hidden->entry != ENTRY_AVERAGE)
 			reason_set(ret_why, 0,
 			           "%s: rule %u (%.40s) applies only to integer tensors, because rule %u (%.40s) "
-			           "matches the others first: move it before that rule",
+			           "matches the floating-point tensors first: swap the two rules",
 			           profile->name, rule + 1, hidden->pattern, i + 1, before->pattern);
 		else
 			reason_set(ret_why, 0,

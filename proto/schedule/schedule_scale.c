@@ -73,7 +73,8 @@ static int scalable_check(const struct schedule *schedule, struct reason *reason
 
 	if (kind->is_scalable && (kind->scale_key < 0 || schedule->values[kind->scale_key] == kind->scale_value))
 		return 0;
-	return reason_set(reason, STATUS_ESCHEDULE, "schedule '%s' cannot be scaled: %s", kind->name, kind->unscaled);
+	return reason_set(reason, STATUS_ESCHEDULE,
+	                  "schedule '%s' cannot be scaled to another batch size: %s", kind->name, kind->unscaled);
 }
 
 int schedule_scale_batch(const struct schedule *schedule, double factor, struct schedule *ret_scaled,

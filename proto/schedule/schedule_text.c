@@ -344,7 +344,7 @@ static int pair_parse(struct parse *parse, char *pair, struct reason *reason)
 		return reason_set(reason, STATUS_ESCHEDULE, "key '%s' of schedule '%s' has no value; write %s=VALUE",
 				  pair, kind->name, pair);
 	if (parse->given >> index & 1)
-		return reason_set(reason, STATUS_ESCHEDULE, "key '%s' of schedule '%s' is given twice",
+		return reason_set(reason, STATUS_ESCHEDULE, "key '%s' of schedule '%s' is given twice: remove one",
 				  parse_key(parse, index)->name, kind->name);
 	parse->given |= UINT32_C(1) << index;
 	for (uint32_t i = 1; i < kind->key_count; i++) {

@@ -297,22 +297,29 @@ static int tensor_compare(const struct tensor *here, const struct tensor *model,
 	int name_bytes = sentence_name_bytes(name);
 
 	if (strcmp(here->name, model->name) != 0)
-		return reason_set(reason, STATUS_EMANIFEST, "tensor %u is called '%.*s' here, '%.*s' in the stored run",
+		return reason_set(reason, STATUS_EMANIFEST,
+		                  "tensor %u is called '%.*s' in this model, but '%.*s' in the stored run",
 		                  index, name_bytes, name, sentence_name_bytes(model->name), model->name);
 	if (here->dtype != model->dtype)
-		return reason_set(reason, STATUS_EMANIFEST, "tensor '%.*s' has dtype %s here, %s in the stored run",
+		return reason_set(reason, STATUS_EMANIFEST,
+		                  "tensor '%.*s' has dtype %s in this model, but %s in the stored run",
 		                  name_bytes, name, dtype_name(here->dtype), dtype_name(model->dtype));
 	if (here->dimension_count != model->dimension_count ||
 	    memcmp(here->extents, model->extents, sizeof(here->extents)) != 0)
-		return reason_set(reason, STATUS_EMANIFEST, "tensor '%.*s' has shape %s here, %s in the stored run",
+		return reason_set(reason, STATUS_EMANIFEST,
+		                  "tensor '%.*s' has shape %s in this model, but %s in the stored run",
 		                  name_bytes, name, sentence_shape(here->extents, here->dimension_count).text,
 		                  sentence_shape(model->extents, model->dimension_count).text);
 	if (here->is_buffer != model->is_buffer)
-		return reason_set(reason, STATUS_EMANIFEST, "tensor '%.*s' is a %s here, a %s in the stored run", name_bytes, name, here->is_buffer ? "buffer" : "parameter",
+		return reason_set(reason, STATUS_EMANIFEST,
+		                  "tensor '%.*s' is a %s in this model, but a %s in the stored run",
+		                  name_bytes, name, here->is_buffer ? "buffer" : "parameter",
 		                  model->is_buffer ? "buffer" : "parameter");
 	if (here->is_marked != model->is_marked)
-		return reason_set(reason, STATUS_EMANIFEST, "tensor %u '%.*s': marked %s", index, name_bytes, name,
-		                  here->is_marked ? "here, but not in the stored run" : "in the stored run, but not here");
+		return reason_set(reason, STATUS_EMANIFEST, "tensor %u '%.*s' is selected by the pattern @marked %s",
+		                  index, name_bytes, name,
+		                  here->is_marked ? "in this model, but not in the stored run"
+		                                  : "in the stored run, but not in this model");
 	return 0;
 }
 
@@ -330,9 +337,10 @@ int manifest_compare(const struct manifest *here, const struct manifest *model, 
 	if (longer->tensor_count == common)
 		return 0;
 	return reason_set(reason, STATUS_EMANIFEST,
-	                  "tensor '%.*s' exists only %s: there are %u tensors here, %u in the stored run",
+	                  "tensor '%.*s' exists only %s: this model has %u tensors, and the stored run has %u",
 	                  sentence_name_bytes(longer->tensors[common].name), longer->tensors[common].name,
-	                  longer == here ? "here" : "in the stored run", here->tensor_count, model->tensor_count);
+	                  longer == here ? "in this model" : "in the stored run", here->tensor_count,
+	                  model->tensor_count);
 }
 
 int64_t manifest_find(const struct manifest *manifest, const char *name)

@@ -122,12 +122,13 @@ static int overlap_report(const struct box *a, const struct box *b, const struct
 
 	if (low->rank == high->rank)
 		return reason_set(reason, STATUS_EMANIFEST,
-		                  "tensor '%.*s': the shards of rank %u overlap; each element must be in exactly "
-		                  "one shard",
+		                  "tensor '%.*s': the shards of rank %u overlap; check their offsets and sizes, so "
+		                  "that each element is sent only once",
 		                  sentence_name_bytes(tensor->name), tensor->name, low->rank);
 	return reason_set(
 		reason, STATUS_EMANIFEST,
-		"tensor '%.*s': ranks %u and %u overlap: %s at %s, and %s at %s; each element must have one owner",
+		"tensor '%.*s': the shards of ranks %u and %u overlap (shape %s at offset %s, and shape %s at offset "
+		"%s); fix the sharding, so that only one rank sends each element",
 		sentence_name_bytes(tensor->name), tensor->name, low->rank, high->rank,
 		sentence_shape(low->piece->extents, tensor->dimension_count).text,
 		sentence_shape(low->piece->offsets, tensor->dimension_count).text,
@@ -161,8 +162,8 @@ static int boxes_sweep(struct tiling *tiling, const struct tensor *tensor, struc
 	if (covered == tensor->element_count)
 		return 0;
 	return reason_set(reason, STATUS_EMANIFEST,
-	                  "tensor '%.*s': %" PRIu64 " of %" PRIu64 " elements are held by none of the %u ranks; the "
-	                  "ranks' shards together must cover the whole tensor",
+	                  "tensor '%.*s': %" PRIu64 " of %" PRIu64 " elements are held by none of the %u ranks; fix "
+	                  "the sharding, so that the ranks' shards cover the whole tensor",
 	                  sentence_name_bytes(tensor->name), tensor->name, tensor->element_count - covered,
 	                  tensor->element_count, tiling->rank_count);
 }

@@ -65,7 +65,8 @@ static int name_size_check(const char *what, const char *name, size_t bytes, siz
 	if (bytes == 0)
 		return reason_set(reason, STATUS_ENAME, "the %s name is empty", what);
 	if (bytes > bytes_max)
-		return reason_set(reason, STATUS_ENAME, "%s name '%s' has %zu bytes, at most %zu are allowed", what,
+		return reason_set(reason, STATUS_ENAME,
+		                  "%s name '%s' has %zu bytes, at most %zu are allowed: shorten it", what,
 		                  name_show(name, bytes).text, bytes, bytes_max);
 	return 0;
 }
@@ -127,7 +128,8 @@ static int part_check(bool is_model, const char *part, size_t part_bytes, const 
 	if (is_path_part(part, part_bytes))
 		return path_refuse(what, name, name_bytes, reason);
 	if (part[0] == ' ' || part[part_bytes - 1] == ' ')
-		return reason_set(reason, STATUS_ENAME, "%s name '%s' has a leading or trailing space in '%.*s'", what,
+		return reason_set(reason, STATUS_ENAME,
+		                  "%s name '%s' has a leading or trailing space in '%.*s': remove the space", what,
 		                  name_show(name, name_bytes).text, (int)part_bytes, part);
 	return 0;
 }

@@ -260,7 +260,8 @@ START_TEST(a_second_daemon_is_told_who_has_the_directory)
 	snprintf(runtime, sizeof(runtime), "%s/second", scratch);
 	ck_assert_int_eq(harness_run(arguments, said, sizeof(said)), 69);
 	snprintf(pid, sizeof(pid), "is used by another emad, pid %d:", (int)harness.pid);
-	ck_assert_msg(strstr(said, pid) && strstr(said, directory) && strstr(said, "segments directory"), "%s", said);
+	ck_assert_msg(strstr(said, pid) && strstr(said, directory) && strstr(said, "shared memory directory"),
+	              "%s", said);
 	trains("run/a", 2);
 	ck_assert_int_eq(harness_stop(&harness), 0);
 }

@@ -62,9 +62,9 @@ int corrections_check(const struct profile *profiles, uint32_t count, struct rea
 			            correction_needs(profiles[q].name, &profiles[p]);
 		if (!is_needed)
 			return reason_set(reason, STATUS_EPROFILE,
-			                  "profile '%s': part= is reserved for the daemon: omit it. To read the two "
-			                  "parts of a bias-corrected EMA, use the profiles NAME-average and "
-			                  "NAME-start",
+			                  "profile '%s': part= is reserved for the daemon: remove it from the "
+			                  "schedule. To read a bias-corrected EMA's uncorrected average or initial "
+			                  "weights, use the profiles NAME-average and NAME-start",
 			                  profiles[p].name);
 	}
 	return 0;
@@ -87,8 +87,9 @@ int corrections_complete(struct profile *profiles, uint32_t *count, struct reaso
 
 			if (!code && used == PROFILE_COUNT_MAX)
 				code = reason_set(reason, STATUS_ELIMIT,
-				                  "adding the helper profile '%s' for profile '%s' would exceed the "
-				                  "limit of %d profiles: use fewer profiles (EMAs of one model)",
+				                  "bias correction needs an extra EMA, '%s', for the EMA '%s', which "
+				                  "would exceed the limit of %d profiles: use fewer profiles (EMAs "
+				                  "of one model)",
 				                  derived.name, profiles[p].name, PROFILE_COUNT_MAX);
 			if (!code && profile_find(profiles, used, derived.name) >= 0)
 				code = reason_set(reason, STATUS_EPROFILE,
@@ -119,9 +120,8 @@ int correction_find(const struct profile *profiles, uint32_t count, uint32_t ind
 			return code;
 		if (place < 0 || profile_compare(&profiles[place], 1, &derived, 1, NULL) != 0)
 			return reason_set(reason, STATUS_EPROFILE,
-			                  "the bias-corrected EMA '%s' needs a second EMA, '%s', that emad adds "
-			                  "itself, but that EMA is missing or has another schedule: start a new run "
-			                  "with resume=never",
+			                  "the bias-corrected EMA '%s' cannot be resumed, because its helper EMA "
+			                  "'%s' is missing or has another schedule: start a new run with resume=never",
 			                  profiles[index].name, derived.name);
 		*places[part] = (uint32_t)place;
 	}

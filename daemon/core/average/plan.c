@@ -246,8 +246,8 @@ int plan_create(const struct geometry *geometry, const struct manifest *const *r
 		code = blocks_make(plan);
 	if (code == STATUS_ELIMIT)
 		reason_set(reason, code,
-		           "the ranks' shards cover more than %d memory ranges: shard the tensors along "
-		           "fewer dimensions",
+		           "the tensors are sharded too finely: the ranks' shards cover more than %d memory ranges; "
+		           "shard along fewer dimensions",
 		           PLAN_RUN_COUNT_MAX);
 	if (code) {
 		plan_destroy(plan);

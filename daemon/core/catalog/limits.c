@@ -157,10 +157,10 @@ static int segments_check(const struct service *service, const struct model *mod
 		                  model->name, needed, most > used ? most - used : 0, most,
 		                  service->settings.open_file_count_max);
 	return reason_set(reason, STATUS_ELIMIT,
-	                  "model '%s' needs %" PRIu64 " shared memory segments (for %" PRIu32 " versions and "
-	                  "%" PRIu32 " ranks%s), but only %" PRIu64 " of %" PRIu64 " (segments-max) are left: remove "
-	                  "a model with 'emactl remove MODEL', or raise segments-max (under systemd it is at most "
-	                  "7168)",
+	                  "model '%s' needs %" PRIu64 " shared memory segments (for %" PRIu32 " copies of its EMA "
+	                  "and %" PRIu32 " ranks%s), but only %" PRIu64 " of %" PRIu64 " (segments-max) are left: "
+	                  "remove a model with 'emactl remove MODEL', or raise segments-max (under systemd it is at "
+	                  "most 7168)",
 	                  model->name, needed, model->slot_count, model->world,
 	                  model->profile_change.geometry ? ", plus its previous EMA" : "", most > used ? most - used : 0, most);
 }
@@ -245,8 +245,9 @@ void limits_warn(const struct service *service)
 		              settings->model_count_max, count);
 	if (segments > settings->segment_count_max)
 		service_event(service, EVENT_WARNING, NULL, 0,
-		              "segments-max is %" PRIu64 " now, and the models take %" PRIu64 ": existing models are "
-		              "kept, and new ones are refused until 'emactl remove' has made room",
+		              "segments-max is %" PRIu64 " now, and the models take %" PRIu64 " shared memory "
+		              "segments: existing models are kept, and new ones are refused until 'emactl remove' "
+		              "has made room",
 		              settings->segment_count_max, segments);
 	owners_warn(service);
 }

@@ -20,7 +20,8 @@ static int object_parse(const char *what, size_t bytes_max, const char *text, si
 	int code;
 
 	if (bytes > bytes_max)
-		return reason_set(reason, STATUS_ELIMIT, "the %s are %zu bytes of JSON, and the limit is %zu", what,
+		return reason_set(reason, STATUS_ELIMIT,
+		                  "the %s are %zu bytes of JSON, and the limit is %zu: make them smaller", what,
 		                  bytes, bytes_max);
 	code = json_text_parse(text, bytes, &root, &why);
 	if (code == STATUS_EARGUMENT)

@@ -29,7 +29,7 @@ static const struct {
 	[SHARE_ATTACHED] = { "connections to attach.sock", "exist", "connections-max" },
 	[SHARE_HTTP] = { "connections", "exist", "http-connections-max" },
 	[SHARE_REFUSALS] = { "connections", "are refused", "a fixed limit" },
-	[SHARE_BODY_BYTES] = { "bytes of message bodies", "are arriving", "receiving-max" },
+	[SHARE_BODY_BYTES] = { "bytes of large messages", "are arriving", "receiving-max" },
 	[SHARE_REPLY_BYTES] = { "bytes of replies", "are waiting to be read", "replies-max" },
 	[SHARE_LEASES] = { "EMA versions held by remote readers", "exist", "a fixed limit" },
 };
@@ -74,7 +74,7 @@ static void user_text(const struct share_user *user, char *text, size_t capacity
 	if (user->name[0])
 		snprintf(text, capacity, "'%s'", user->name);
 	else if (user->is_remote || user->uid < 0)
-		snprintf(text, capacity, "peers without a token");
+		snprintf(text, capacity, "clients without a token");
 	else
 		snprintf(text, capacity, "uid %" PRId64, user->uid);
 }

@@ -35,9 +35,9 @@ const struct config_key config_keys[] = {
 	  "Only the daemon's user can read them. Empty: nothing is stored on disk. If the unit sets "
 	  "StateDirectory=, that is the default." },
 	{ "daemon", "segments-dir", CONFIG_PATH, AT(segments_dir), "", 0, 0, NULL, false,
-	  "Keeps shared memory in files, so that it survives a restart of the daemon without systemd. Use a dedicated "
-	  "directory on a tmpfs, such as /dev/shm/emad. Trainers must then run as the daemon's user. Empty: systemd's file "
-	  "descriptor store keeps the memory across restarts." },
+	  "Directory in which the EMAs' shared memory is kept as files, so that the EMAs survive a restart of the "
+	  "daemon without systemd. Use a dedicated directory on a tmpfs, such as /dev/shm/emad. Trainers must then "
+	  "run as the daemon's user. Empty: systemd's file descriptor store keeps the memory across restarts." },
 	{ "daemon", "workers", CONFIG_COUNT, AT(worker_count), "0", 0, 256, NULL, false,
 	  "Threads that compute the EMAs. 0: one per CPU core up to 4; with more than 16 cores a quarter of them, at "
 	  "most 32." },
@@ -47,32 +47,32 @@ const struct config_key config_keys[] = {
 	  "At shutdown the daemon applies the queued EMA updates, and gives up after this long without progress. 0: "
 	  "it does not wait for them." },
 	{ "daemon", "end-unused", CONFIG_DURATION_MS, AT(end_unused_ms), "0ms", 0, 365 * DAY_MS, NULL, false,
-	  "Only for a per-user daemon. It exits when the last process that uses it has exited. Clients that connect "
-	  "through EMAD_SOCKET keep it running only until they have been idle for this long. 0: it never exits by "
-	  "itself." },
+	  "For a per-user daemon, which exits after its last client: how long an idle client that connects through "
+	  "EMAD_SOCKET keeps the daemon running. Other clients keep it running until they exit. 0: the daemon never "
+	  "exits by itself." },
 	{ "limits", "memory-max", CONFIG_MEMORY, AT(settings.memory_bytes_max), "80%", MEBI, 1024 * TEBI, NULL, true,
 	  "Maximum shared memory of all models together. A percentage is of the host's memory, or of the cgroup's "
 	  "limit (MemoryMax=). If you set it below the memory in use, existing models stay and new ones are "
 	  "rejected." },
 	{ "limits", "memory-max-per-user", CONFIG_PART, AT(settings.owner_memory_bytes_max), "0", 0, 1024 * TEBI, NULL, true,
 	  "Maximum shared memory of all models of one user. A percentage is of memory-max. 0: no limit. It applies "
-	  "to every user. A token that maps to no user counts as one user, and so do all remote peers without a "
-	  "token together." },
+	  "to every user. Each token without user= in token-file= counts as a user of its own. All remote clients "
+	  "without a token count as one user." },
 	{ "limits", "models-max", CONFIG_COUNT, AT(settings.model_count_max), "4096", 1, 65536, NULL, true,
 	  "Maximum number of models." },
 	{ "limits", "models-max-per-user", CONFIG_COUNT, AT(settings.owner_model_count_max), "0", 0, 65536, NULL, true,
 	  "Maximum number of models per user. 0: no limit." },
 	{ "limits", "segments-max", CONFIG_COUNT, AT(settings.segment_count_max), "16384", 4, 1000000, NULL, true,
-	  "Maximum number of shared memory segments of all models together. A model has one, plus one per in-memory "
-	  "copy of its EMA and one per rank. Each takes two open files and an entry in systemd's file descriptor "
-	  "store, so set FileDescriptorStoreMax= to at least this number. Under systemd the limit is at most 7168, "
-	  "and a low LimitNOFILE= reduces it." },
+	  "Maximum number of shared memory segments (blocks of memory) of all models together. A model needs one, "
+	  "plus one per in-memory copy of its EMA and one per rank. Each takes two open files and an entry in "
+	  "systemd's file descriptor store, so set FileDescriptorStoreMax= to at least this number. Under systemd "
+	  "the limit is at most 7168, and a low LimitNOFILE= reduces it." },
 	{ "limits", "connections-max", CONFIG_COUNT, AT(connection_count_max), "2048", 1, 65535, NULL, true,
 	  "Maximum number of connections to each of the two sockets. A low LimitNOFILE= reduces it: see 'emactl "
-	  "status'. Lowering it closes no connection. One user or token may use half of what the others leave free, "
-	  "and remote clients together three quarters. Clients without a token count as one user, and local "
-	  "administrators are exempt. The same shares apply to waiting-max, waiting-memory-max, receiving-max and "
-	  "replies-max." },
+	  "status'. Lowering it closes no connection. So that nobody takes them all, one user or token may use half "
+	  "of the connections that the others leave free, and all remote clients together three quarters of the "
+	  "limit. Clients without a token count as one user, and local administrators are exempt. The same shares "
+	  "apply to waiting-max, waiting-memory-max, receiving-max and replies-max." },
 	{ "limits", "waiting-max", CONFIG_COUNT, AT(settings.waiting_count_max), "8192", 1, 1000000, NULL, true,
 	  "Maximum number of blocked requests, such as readers that wait for a step." },
 	{ "limits", "waiting-memory-max", CONFIG_BYTES, AT(settings.waiting_bytes_max), "512M", MEBI, TEBI, NULL, true,
@@ -90,8 +90,8 @@ const struct config_key config_keys[] = {
 	  "Maximum size of the replies that all clients together have not read yet. Above this, the daemon rejects "
 	  "requests with large replies." },
 	{ "limits", "slots", CONFIG_COUNT, AT(settings.slot_count), "3", 2, SLOT_COUNT_MAX, NULL, true,
-	  "Maximum number of versions of a model in memory: one is being written, one is current, and readers can hold the "
-	  "others. A model starts with two. A change applies to models that register afterwards." },
+	  "Maximum number of copies of a model's EMA in memory: one is being written, one is current, and readers "
+	  "can hold the others. A model starts with two. A change applies to models that register afterwards." },
 	{ "limits", "stages", CONFIG_COUNT, AT(settings.stage_count), "2", 1, STAGE_COUNT_MAX, NULL, true,
 	  "Maximum number of queued updates per trainer: how far training can run ahead of the averaging. The queue "
 	  "starts with room for one. A change applies to models that register afterwards." },
@@ -117,25 +117,26 @@ const struct config_key config_keys[] = {
 	  "Also keeps the first checkpoint at or after each multiple of this many steps. If a run is rolled back and passes "
 	  "a multiple again, that checkpoint is kept too. 0: none." },
 	{ "checkpoint", "unnamed-max", CONFIG_BYTES, AT(settings.unnamed_bytes_max), "20G", 0, 1024 * TEBI, NULL, true,
-	  "Disk space for unnamed runs, steps abandoned by a rollback, and archived runs. Above it the daemon "
-	  "deletes them in this order, archived runs with the fewest updates first. It never deletes the longest "
-	  "archived run of a name. 0: no limit." },
+	  "Disk space for unnamed runs, steps abandoned by a rollback, and archived runs. When they take more, the "
+	  "daemon deletes unnamed runs first, then abandoned steps, then the archived runs with the fewest updates. "
+	  "It never deletes the longest archived run of a name. 0: no limit." },
 	{ "checkpoint", "unnamed-age", CONFIG_DURATION_MS, AT(settings.unnamed_age_ms), "30d", 0, 3650 * DAY_MS, NULL, true,
 	  "The daemon deletes unnamed runs, steps abandoned by a rollback, and archived runs when they are older "
 	  "than this. Write a unit, as in 30d. 0: no limit." },
 	{ "checkpoint", "ended-max", CONFIG_BYTES, AT(settings.ended_bytes_max), "0", 0, 1024 * TEBI, NULL, true,
-	  "Disk space for all runs without a trainer, named ones too. Above it the daemon deletes the oldest, unnamed ones "
-	  "first. The newest is kept, and so are checkpoints with a file `keep`. 0: no limit." },
+	  "Disk space for all runs that are no longer training, named ones too. When they take more, the daemon "
+	  "deletes the oldest runs, unnamed ones first. The newest run is kept, and so are checkpoints with a file "
+	  "`keep`. 0: no limit." },
 	{ "checkpoint", "ended-age", CONFIG_DURATION_MS, AT(settings.ended_age_ms), "0ms", 0, 3650 * DAY_MS, NULL, true,
-	  "The daemon deletes runs without a trainer when they are older than this, named ones too. Write a unit, as in "
-	  "180d. 0: no limit." },
+	  "The daemon deletes runs that are no longer training when they are older than this, named ones too. Write "
+	  "a unit, as in 180d. 0: no limit." },
 	{ "checkpoint", "checkpoint-bandwidth", CONFIG_BYTES, AT(checkpoint_bytes_per_s), "0", 0, TEBI, NULL, true,
 	  "Bytes per second that the daemon writes for checkpoints and snapshot= files, such as 200M. 0: no limit. It does "
 	  "not apply at shutdown." },
 	{ "http", "http-listen", CONFIG_ADDRESSES, AT(http_listen), "", 0, 0, NULL, false,
-	  "Addresses for HTTP, such as 127.0.0.1:9464 or [::1]:9464. It serves metrics, a web page, and the EMAs. With "
-	  "port 0 the log names the port. Empty: no HTTP. TCP does not identify users: set http-token-file=, or every "
-	  "process that reaches the port can read." },
+	  "Addresses for HTTP, such as 127.0.0.1:9464 or [::1]:9464. There the daemon serves metrics, a web page, "
+	  "and the EMAs. With port 0 the log names the port. Empty: no HTTP. TCP does not identify users: set "
+	  "http-token-file=, or every process that reaches the port can read." },
 	{ "http", "http-token-file", CONFIG_PATH, AT(http_token_file), "", 0, 0, NULL, true,
 	  "A file whose first line is the token that every HTTP request must have, except /healthz and /readyz. A "
 	  "systemd credential http.token is the default. The daemon reads the file again at a reload." },
@@ -176,21 +177,22 @@ const struct config_key config_keys[] = {
 	{ "network", "tls-ca", CONFIG_FILE, AT(tls_ca), "", 0, 0, NULL, true,
 	  "Certificate authorities that must have signed the clients' certificates. Empty: clients need no certificate." },
 	{ "network", "token-file", CONFIG_FILE, AT(token_file), "", 0, 0, NULL, true,
-	  "Tokens of remote clients, in lines of NAME TOKEN CLASS. CLASS is read, push or admin. Add user=USER to map the "
-	  "token to a local user: both then own the same models. The file must not be world-readable." },
+	  "Tokens of remote clients, in lines of NAME TOKEN CLASS. CLASS is read, push (may also update EMAs) or "
+	  "admin. Add user=USER to let the token's clients own the same models as that local user. The file must not "
+	  "be world-readable." },
 	{ "network", "anonymous", CONFIG_WORD, AT(anonymous), "none", 0, 2, ANONYMOUS, true,
 	  "Permissions of clients that connect to the listen= addresses without a token." },
 	{ "network", "keepalive", CONFIG_DURATION_MS, AT(settings.keepalive_ms), "5min", 1000, DAY_MS, NULL, true,
-	  "The daemon disconnects a remote client that has been silent for this time. In case the client "
-	  "reconnects, its weight buffers and the EMA versions that it was reading are kept for the same time again." },
+	  "The daemon disconnects a remote client that has been silent for this time. The client then has the same "
+	  "time again to reconnect, before the daemon frees its buffers and the EMA versions that it was reading." },
 	{ "model", "profiles", CONFIG_PROFILES, DEFAULT_AT(profiles), "", 0, 0, NULL, true,
 	  "The EMAs (profiles) to keep for a model whose trainer specifies none. Write each as NAME=SCHEDULE, such "
 	  "as ema=yolo, separated by spaces or on indented lines." },
 	{ "model", "guards", CONFIG_GUARDS, DEFAULT_AT(guards), "", 0, 0, NULL, true,
 	  "Checks that keep bad training steps out of the EMA, such as nonfinite=refuse,loss_max=10,norm_jump=5." },
 	{ "model", "policy", CONFIG_WORD, DEFAULT_AT(coalesces), "block", 0, 1, POLICIES, true,
-	  "When the daemon falls behind, the trainer waits (block), or its newest weights replace those still "
-	  "waiting to be averaged (coalesce)." },
+	  "What happens when the daemon cannot keep up with training. block: the trainer waits. coalesce: the "
+	  "trainer's newest weights replace those still waiting to be averaged." },
 	{ "model", "stride", CONFIG_COUNT, DEFAULT_AT(stride), "1", 1, INT64_MAX, NULL, true,
 	  "Training steps per EMA update, such as 10 for a trainer that sends its weights every 10th step." },
 	{ "model", "slots", CONFIG_COUNT, DEFAULT_AT(slot_count), NULL, 2, SLOT_COUNT_MAX, NULL, true,
@@ -503,7 +505,8 @@ static int checked_set(const struct config_key *key, char *target, const char *t
 	struct reason detail = { "" };
 
 	if (strlen(text) >= capacity)
-		return reason_set(reason, STATUS_EARGUMENT, "%s has %zu bytes, and at most %zu are allowed", key->name,
+		return reason_set(reason, STATUS_EARGUMENT,
+		                  "%s has %zu bytes, and at most %zu are allowed: shorten it", key->name,
 		                  strlen(text), capacity - 1);
 	if (check(text, &detail) != 0)
 		return reason_set(reason, STATUS_EARGUMENT, "%s: %.420s", key->name, detail.text);

@@ -69,8 +69,8 @@ static bool path_is_doubtful(const struct config_key *key, const char *path, str
 	if (!at)
 		return false;
 	reason_set(ret_why, 0,
-	           "%s=%.100s: '%c' was taken as a character of the path: if that is intended, quote the path in the "
-	           "configuration file",
+	           "%s=%.100s: '%c' was taken as a character of the path: correct the path, or, if it is intended, "
+	           "quote the path in the configuration file",
 	           key->name, path, *at);
 	return true;
 }
@@ -241,7 +241,9 @@ static bool guards_are_doubtful(const struct config_key *key, const char *text, 
 
 	if (guards_parse(text_of(text), &guards, NULL) != 0 || !guards.twice)
 		return false;
-	reason_set(ret_why, 0, "%s: %s has several values, and only the last one is used", key->name, guards.twice);
+	reason_set(ret_why, 0,
+	           "%s: %s has several values, and only the last one is used: remove the others",
+	           key->name, guards.twice);
 	return true;
 }
 

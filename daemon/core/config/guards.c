@@ -102,7 +102,8 @@ int guards_parse(struct text text, struct guards *ret_guards, struct reason *rea
 	uint32_t given = 0;
 
 	if (text.count > TEXT_BYTES_MAX)
-		return reason_set(reason, STATUS_EARGUMENT, "the guards have %zu bytes, at most %d are allowed",
+		return reason_set(reason, STATUS_EARGUMENT,
+		                  "the guards have %zu bytes, at most %d are allowed: shorten the value of guards=",
 		                  (size_t)text.count, TEXT_BYTES_MAX);
 	if (text.count > 0 && memchr(text.bytes, '\0', text.count))
 		return reason_set(reason, STATUS_EARGUMENT, "the guards contain a NUL character: remove it");

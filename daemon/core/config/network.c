@@ -62,7 +62,8 @@ int network_urls_check(const char *urls, struct reason *reason)
 		count++;
 	}
 	if (count > NETWORK_URL_COUNT_MAX)
-		return reason_set(reason, STATUS_EARGUMENT, "there are %u addresses, but at most %d are allowed", count,
+		return reason_set(reason, STATUS_EARGUMENT,
+		                  "there are %u addresses, but at most %d are allowed: list fewer", count,
 		                  NETWORK_URL_COUNT_MAX);
 	return 0;
 }

@@ -124,7 +124,8 @@ static int line_parse(char *line, int number, int (*user)(const char *name, uint
 		                  number, TOKEN_COUNT_MAX);
 	if (strlen(name) > PEER_NAME_BYTES_MAX || tokens_find(tokens, name))
 		return reason_set(reason, STATUS_EARGUMENT, "line %d: the name '%.40s' %s", number, name,
-		                  strlen(name) > PEER_NAME_BYTES_MAX ? "has more than 32 bytes" : "is used twice");
+		                  strlen(name) > PEER_NAME_BYTES_MAX ? "has more than 32 bytes: shorten it"
+		                                                     : "is used twice");
 	if (strlen(secret) < SECRET_BYTES_MIN || strlen(secret) > SECRET_BYTES_MAX)
 		return reason_set(reason, STATUS_EARGUMENT, "line %d: the token of '%s' has %zu bytes, and must have %d to %d "
 		                  "('openssl rand -hex 32' makes one)", number, name, strlen(secret), SECRET_BYTES_MIN,
@@ -169,7 +170,8 @@ int tokens_parse(const char *text, int (*user)(const char *name, uint32_t *ret_u
 		size_t bytes = strcspn(text, "\r\n");
 
 		if (bytes >= sizeof line)
-			return reason_set(reason, STATUS_EARGUMENT, "line %d has %zu bytes, and at most %zu are possible", number,
+			return reason_set(reason, STATUS_EARGUMENT,
+			                  "line %d has %zu bytes, and at most %zu are allowed: shorten it", number,
 			                  bytes, sizeof line - 1);
 		memcpy(line, text, bytes);
 		line[bytes] = '\0';

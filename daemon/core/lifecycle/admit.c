@@ -56,7 +56,9 @@ int service_admit(struct service *service, struct model *model, struct model *ot
 			.pid = -1,
 		};
 
-		service_event_about(service, &about, "%s: a new run replaces run %016" PRIx64, model->name,
+		service_event_about(service, &about,
+		                    "%s: a new run replaces run %016" PRIx64 ", the previous run under this name",
+		                    model->name,
 		                    replaced->facts.average_id);
 		service_remove(service, replaced);
 	}

@@ -159,8 +159,8 @@ static void verified(struct service *service, const struct instant *now, struct 
 		postpone(service, now, model);
 	} else {
 		service_event(service, EVENT_NOTICE, model->name, 0,
-		              "%s: unloaded, because it has no trainer: step %" PRIu64 " is on disk, and %" PRIu64 " "
-		              "MiB of memory were freed",
+		              "%s: unloaded from memory, because no job is training it: step %" PRIu64 " is on disk, "
+		              "and %" PRIu64 " MiB of memory were freed",
 		              model->name, job->checkpoint.step, model_bytes_held(model) >> 20);
 		unload(service, model);
 	}

@@ -141,8 +141,8 @@ static void stage_refused(const struct service *service, const struct model *mod
 	at->growth.wish = GROWTH_REFUSED;
 	if (!at->growth.told && code != STATUS_ESHUTDOWN)
 		service_event(service, EVENT_WARNING, model->name, code,
-		              "%s: rank %" PRIu32 " has to wait for each push to be averaged, because there is no "
-		              "memory for a second copy of its weights: %s",
+		              "%s: rank %" PRIu32 " has to wait for each update to be averaged, which slows "
+		              "training, because there is no memory for a second copy of its weights: %s",
 		              model->name, rank, reason->text[0] ? reason->text : status_text(code));
 	at->growth.told = true;
 }

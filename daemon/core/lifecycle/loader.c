@@ -364,7 +364,8 @@ int loader_check(const struct service *service, const char *name, struct reason 
 		return !why[0] ? 0
 			       : reason_set(reason, STATUS_EBUSY,
 					    "cannot check whether model '%s' is on disk: %.300s; the daemon tries "
-					    "again, and no new run replaces it meanwhile",
+					    "again, and no new run replaces it meanwhile. Check the state directory "
+					    "and its disk",
 					    name, why);
 	switch (unloaded.error) {
 	case LOAD_NO_ROOM:
@@ -387,6 +388,6 @@ int loader_check(const struct service *service, const char *name, struct reason 
 	}
 	return reason_set(reason, STATUS_EBUSY,
 			  "model '%s' is on disk, but cannot be read: %.300s; the daemon tries again, and no new run "
-			  "replaces it meanwhile",
+			  "replaces it meanwhile. Check the state directory and its disk",
 			  name, why);
 }

@@ -27,8 +27,9 @@ static void copied(struct service *service, const struct instant *now, struct mo
 		service->counters.checkpoints_written++;
 		model->scored.copied_version = job->save.name.version;
 		notice_add(&model->notice, NOTICE_ARCHIVED,
-		           "the EMAs of step %" PRIu64 ", as they were before this change, are archived as run "
-		           "%016" PRIx64 " ('emactl history' lists it)", job->save.name.step, job->save.run.id);
+		           "the EMAs of step %" PRIu64 ", as they were before their settings or tensors changed, are "
+		           "archived as run %016" PRIx64 " ('emactl history' lists it)",
+		           job->save.name.step, job->save.run.id);
 		service_event(service, EVENT_NOTICE, model->name, 0, "%s: step %" PRIu64 " is archived as run %016" PRIx64, model->name,
 		              job->save.name.step, job->save.run.id);
 	} else {
@@ -208,8 +209,8 @@ void replace_sweep(struct service *service, struct model *model)
 	if (has_failed && replace_undo_restore(service, model))
 		return;
 	service_event(service, has_failed ? EVENT_WARNING : EVENT_NOTICE, model->name, 0,
-		      "%s: its trainer exited while it was loading saved weights into the EMA: the load is "
-		      "discarded, and the run on disk stays the current one%s",
+		      "%s: its trainer exited while it was loading saved weights into the EMA, so those weights are "
+		      "discarded, and the EMA stays as it is on disk%s",
 		      model->name,
 		      has_failed ? ", without the steps and scores that could not be written" : "");
 	service_remove(service, model);

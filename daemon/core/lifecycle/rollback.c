@@ -193,8 +193,8 @@ static int nothing(struct call *call, const struct model *model, uint64_t step)
 			oldest = versions->slots[i]->step;
 	hint_write(call, model, hint, sizeof hint);
 	return reason_set(&call->reason, STATUS_ENOVERSION,
-	                  "model '%.80s' keeps no version of step %" PRIu64 " or earlier: the oldest in memory (of "
-	                  "%" PRIu32 " copies) is step %" PRIu64 "%s%.150s%.180s",
+	                  "model '%.80s' keeps no version of step %" PRIu64 " or earlier: the oldest of its "
+	                  "%" PRIu32 " EMA copies in memory is step %" PRIu64 "%s%.150s%.180s",
 	                  model->name, step, versions->slot_count, oldest,
 	                  looked ? "; on disk: " : "", model->rollback.reason.text, hint);
 }

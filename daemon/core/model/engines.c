@@ -26,7 +26,7 @@ int engines_note(struct engines *engines, struct text place, const uint64_t *ste
 
 	if (!name_write(place, engine.name))
 		return reason_set(reason, STATUS_EARGUMENT,
-		                  "an engine must be given as host and port, such as gpu1:30000");
+		                  "an inference engine must be given as host and port, such as gpu1:30000");
 	while (i < engines->count && strcmp(engines->items[i].name, engine.name) != 0)
 		i++;
 	if (i == ENGINE_COUNT_MAX)

@@ -294,7 +294,7 @@ static void memory_report(const struct model *model, FILE *file)
 		return;
 	fputs(", and up to ", file);
 	bytes_print(most, file);
-	fputs(" while it is read or while updates are queued", file);
+	fputs(" while the EMA is being read or updates are queued", file);
 }
 
 void registration_report(const struct model *model, char *text, size_t capacity)
@@ -309,7 +309,7 @@ void registration_report(const struct model *model, char *text, size_t capacity)
 		profile_report(model, &model->geometry->profiles[p], file);
 	}
 	if (model->changes)
-		fprintf(file, "; tensors changed since the last registration: %s", model->changes);
+		fprintf(file, "; tensors changed since the trainer last started: %s", model->changes);
 	memory_report(model, file);
 	fclose(file);
 	/* fmemopen ends a full buffer without its NUL. */

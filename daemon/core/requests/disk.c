@@ -171,8 +171,9 @@ static int rollback_confirm(struct call *call, struct model *model)
 		return rollback_reply(call, model->rolled_back);
 	if (model->checkpoint.failure_count == 0)
 		return CALL_WAIT;
-	return reason_set(&call->reason, model->checkpoint.answer, "'%s' is rolled back in memory, but not on disk yet, and the daemon "
-	                  "tries again: %s", model->name, model->checkpoint.error.text);
+	return reason_set(&call->reason, model->checkpoint.answer,
+	                  "the EMA of '%s' is rolled back in memory, but not on disk yet (the daemon keeps "
+	                  "retrying): %s", model->name, model->checkpoint.error.text);
 }
 
 int rollback_handle(struct call *call)

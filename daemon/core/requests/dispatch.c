@@ -81,8 +81,8 @@ static int request_check(struct call *call)
 
 	if (!code && operation->needs_attach && !call->exchange->peer.attach)
 		code = reason_set(&call->reason, STATUS_EARGUMENT,
-		                  "'%s' is answered on the attach socket only, because its reply carries a file "
-		                  "descriptor: connect to attach.sock beside this socket", operation->name);
+		                  "invalid request: '%s' is answered on the attach socket only: connect to "
+		                  "attach.sock, in the same directory as emad.sock", operation->name);
 	if (!code)
 		code = range_check(call);
 	if (!code)
@@ -150,8 +150,8 @@ int dispatch_request(struct call *call, const uint8_t *header, size_t header_byt
 			code = handlers[request.operation](call);
 		if (code == STATUS_EFENCED && call_is_newer(call))
 			code = reason_set(&call->reason, STATUS_ENOMODEL,
-			                  "an older trainer with the same model name reconnected first: register "
-			                  "this rank again, by recreating the EMA or restarting the job");
+			                  "this rank can no longer update the EMA, because an older trainer with the "
+			                  "same model name reconnected first: stop that job, and restart this one");
 		if (code < 0)
 			rights_hide(call, code);
 	}

@@ -30,7 +30,8 @@ static int lock_take(struct call *call, const struct name_lock *wanted)
 	LIST_EACH (lock, &call->service->name_locks, link)
 		count += lock->peer == wanted->peer;
 	if (count >= PEER_LOCK_COUNT_MAX)
-		return reason_set(&call->reason, STATUS_ELIMIT, "a connection may lock at most %d names at a time",
+		return reason_set(&call->reason, STATUS_ELIMIT,
+				  "a client may start at most %d EMAs at a time: wait until one of them has started",
 				  PEER_LOCK_COUNT_MAX);
 	taken = malloc(sizeof *taken);
 	if (!taken)

@@ -156,7 +156,8 @@ static int profile_drop(struct call *call, const struct model *model, struct pro
 			profiles[(*count)++] = geometry->profiles[p];
 		if (correction_needs(geometry->profiles[p].name, &geometry->profiles[index]))
 			return reason_set(&call->reason, STATUS_EPROFILE,
-			                  "profile '%s' depends on '%s': remove '%s' to delete both",
+			                  "'%s' is a bias-corrected EMA, and depends on '%s': remove '%s' to delete "
+			                  "both",
 			                  geometry->profiles[p].name, name, geometry->profiles[p].name);
 	}
 	code = corrections_complete(profiles, count, &call->reason);

@@ -111,10 +111,10 @@ static int gap_check(struct call *call, const struct model *model, uint64_t step
 			continue;
 		return reason_set(
 			&call->reason, STATUS_EARGUMENT,
-			"step %" PRIu64 " is too far ahead: %" PRIu64 " updates of schedule '%s' after step "
-			"%" PRIu64 " (the limit is %d). If steps count samples, set stride= to the batch size (it is "
-			"%" PRIu64 "). If training has restarted, use rewind=continue. If you pass weight=, scale it "
-			"down",
+			"step %" PRIu64 " is too far ahead: the EMA would have to catch up on %" PRIu64 " updates of "
+			"schedule '%s' after step %" PRIu64 " (the limit is %d). If steps count samples, set stride= "
+			"to the batch size (it is %" PRIu64 "). If training has restarted, use rewind=continue. If "
+			"you pass weight=, scale it down",
 			step, calls, profile->schedule.kind->name, model->facts.step, GAP_CALL_COUNT_MAX, model->facts.stride);
 	}
 	return 0;
@@ -254,9 +254,9 @@ static void stale_tell(struct call *call, struct model *model, uint32_t rank, ui
 	if (!newest || !trainer_tell_stale(&model->ranks[rank].trainer))
 		return;
 	service_event_about(call->service, &about,
-	                    "%s: step %" PRIu64 " of rank %" PRIu32 " is ignored, because the EMA is already at "
-	                    "step %" PRIu64 ". For a new run, register with resume=never; to resume from an earlier checkpoint, with "
-	                    "start_step and rewind=back", model->name, step, rank, *newest);
+	                    "%s: step %" PRIu64 " of rank %" PRIu32 " is ignored, because the EMA is already at step "
+	                    "%" PRIu64 ". For a new run, pass resume=never; to resume from an earlier checkpoint, "
+	                    "pass start_step and rewind=back", model->name, step, rank, *newest);
 }
 
 /* A job that only evaluates registers too, and may load the state of the last step. Neither opens a closed run again. */
@@ -293,8 +293,8 @@ static int push_take(struct call *call, struct model *model, uint32_t rank, cons
 				  "invalid request: the field 'sequence' must not be 0");
 	if (!model->ranks[rank].stages.memory.base)
 		return reason_set(&call->reason, STATUS_EARGUMENT,
-		                  "rank %" PRIu32 " of '%s' has no buffers for its weights yet: the client must send "
-		                  "'attach' (local) or 'claim' (remote) before pushing",
+		                  "invalid request: rank %" PRIu32 " of '%s' has no buffers for its weights yet; the "
+		                  "client must send the request 'attach' (local) or 'claim' (remote) before an update",
 		                  rank, model->name);
 	if (is_update(model, push)) {
 		model->ranks[rank].trainer.push_count++;
@@ -312,8 +312,8 @@ static int push_take(struct call *call, struct model *model, uint32_t rank, cons
 	/* The trainer votes on the step when it has been read. Without that vote, half of the average might be of the next step. */
 	if (call->request->present & REQUEST_HAS(ballot) && !facts_are_voted_on(&model->facts, call->request->ballot))
 		code = reason_set(&call->reason, STATUS_EARGUMENT,
-		                  "this update belongs to another multi-node launch of '%s': restart the job on all "
-		                  "nodes (a custom client must send 'voters' first)",
+		                  "this update was refused, because the nodes of '%s' were not started together: "
+		                  "restart the job on all nodes (a custom client must send 'voters' first)",
 		                  model->name);
 	if (!code && !push->seeds && !(call->request->present & REQUEST_HAS(weight)))
 		code = gap_check(call, model, push->step);
@@ -431,8 +431,8 @@ static int stage_lacks(struct call *call, struct model *model, uint32_t rank, in
 	model->ranks[awaited].trainer.is_late = true;
 	return reason_set(&call->reason, STATUS_EBUSY,
 	                  "rank %" PRId32 " of '%s' is late: it has not sent its weights for step %" PRIu64 ", and "
-	                  "rank %" PRIu32 " is waiting; until the late rank sends weights again, the other ranks' "
-	                  "updates are dropped",
+	                  "rank %" PRIu32 " is waiting. Until the late rank sends weights again, updates are "
+	                  "dropped; check that every rank calls update()",
 	                  awaited, model->name, step, rank);
 }
 
@@ -509,10 +509,10 @@ int flush_handle(struct call *call)
 		                  step, model->name, awaited, newest ? newest->step : 0);
 	if (pending > 0 && call->expired)
 		return reason_set(&call->reason, STATUS_ETIMEOUT,
-		                  "timed out with %" PRIu32 " push%s of rank %" PRIu32 " of '%s' still queued; the "
+		                  "timed out with %" PRIu32 " update%s of rank %" PRIu32 " of '%s' still queued; the "
 		                  "EMA is at step %" PRIu64 ". The daemon has not averaged those weights yet: use a "
 		                  "longer timeout",
-		                  pending, pending == 1 ? "" : "es", rank, model->name, newest ? newest->step : 0);
+		                  pending, pending == 1 ? "" : "s", rank, model->name, newest ? newest->step : 0);
 	if (pending > 0) {
 		call->waits = model;
 		return CALL_WAIT;

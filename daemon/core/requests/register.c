@@ -116,15 +116,16 @@ static int tensors_fit(const struct model *model, const struct wish *wish, struc
 	if (model->world != wish->world)
 		return reason_set(
 			reason, STATUS_EMANIFEST,
-			"world is %" PRIu32 " here and %" PRIu32
-			" in the stored run of '%s'; resume=adapt resumes with the new world size, resume=never starts a new run",
+			"world is %" PRIu32 " here and %" PRIu32 " in the stored run of '%s', so the number of ranks "
+			"has changed; resume=adapt resumes with the new world size, resume=never starts a new run",
 			wish->world, model->world, model->name);
 	code = manifest_compare(wish->manifest, model->manifest, &difference);
 	if (code != STATUS_EMANIFEST)
 		return code;
 	registration_difference(wish->manifest, model->manifest, summary, sizeof summary);
 	return reason_set(reason, code,
-	                  "%.240s%s%.150s; resume=adapt resumes the tensors that both have, resume=never starts a new run",
+	                  "%.240s%s%.150s; resume=adapt resumes the tensors that the model and the stored run share, "
+	                  "resume=never starts a new run",
 	                  difference.text, summary[0] ? "; tensors that differ: " : "", summary);
 }
 

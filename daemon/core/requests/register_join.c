@@ -211,7 +211,8 @@ static int rewind_reach(struct call *call, struct model *model, const struct wis
 		return 0;
 	if (call->request->start_step == 0)
 		return reason_set(&call->reason, STATUS_ENOVERSION,
-		                  "rewind=back cannot roll back to before step 0; resume=never starts a new run");
+		                  "rewind=back cannot roll the EMA back, because training restarts at step 0; "
+		                  "resume=never starts a new run");
 	return rollback_reach(call, model, call->request->start_step - 1, ret_target);
 }
 
@@ -365,7 +366,7 @@ static int parts_forget(struct call *call, struct model *model, uint32_t rank)
 			update_forget_pieces(model, r, &call->service->host);
 	service_event(call->service, EVENT_NOTICE, model->name, 0,
 	              "%s: rank %" PRIu32 " now holds a different shard of the model: the EMA continues, and the "
-	              "remaining ranks must register again", model->name, rank);
+	              "remaining ranks must be restarted too", model->name, rank);
 	return 0;
 }
 
@@ -379,8 +380,9 @@ static int parts_fit(struct call *call, struct model *model, const struct wish *
 		code = parts_forget(call, model, wish->rank);
 	} else if (code == STATUS_EMANIFEST) {
 		call->mismatch = "tensors";
-		return reason_set(&call->reason, code, "%.400s; if all ranks restart with different shards, resume=adapt resumes with "
-		                  "them", why.text);
+		return reason_set(&call->reason, code,
+		                  "%.400s; if you changed the sharding on purpose, restart all ranks with "
+		                  "resume=adapt", why.text);
 	}
 	if (code && code != CALL_WAIT)
 		call->reason = why;

@@ -76,7 +76,8 @@ static int wish_guards(const struct request *request, const struct defaults *def
 		return defaults ? guards_parse(text_of(defaults->guards), &wish->guards, reason) : 0;
 	code = guards_parse(request->guards, &wish->guards, reason);
 	if (!code && wish->guards.twice)
-		reason_set(&wish->doubt, 0, "the guard %s has several values, and only the last one is used",
+		reason_set(&wish->doubt, 0,
+		           "the guard %s has several values, and only the last one is used: remove the others",
 		           wish->guards.twice);
 	return code;
 }

@@ -237,7 +237,8 @@ static int file_lease(struct call *call)
 	shared = mapping_find(call->service, open->identity);
 	if (!shared && !has_room_for_file(call->service))
 		return reason_set(&call->reason, STATUS_EBUSY,
-				  "%d stored versions are being read over the network, which is the limit: try again",
+				  "%d stored versions are being read over the network, which is the limit: try again "
+				  "when another reader has finished",
 				  FILE_COUNT_MAX);
 	code = remote_lease_create(call, &lease);
 	if (code)
@@ -378,7 +379,8 @@ static int fetch_submit(struct call *call, struct remote_lease *lease, const str
 	struct store_job *job;
 
 	if (lease->job_count >= JOB_COUNT_MAX)
-		return reason_set(&call->reason, STATUS_EBUSY, "the version is being read from disk: try again");
+		return reason_set(&call->reason, STATUS_EBUSY,
+		                  "this EMA version is being read from disk: try again in a moment");
 	job = store_job_create(JOB_FETCH, "", NULL);
 	if (!job || !(job->fetch.ranges = calloc(fetch->range_count, sizeof *job->fetch.ranges))) {
 		store_job_destroy(job);
@@ -406,7 +408,7 @@ static int fetch_copy(struct call *call, struct remote_lease *lease, struct fetc
 		return code ? code : fetch_submit(call, lease, fetch);
 	if (job->status)
 		return reason_set(&call->reason, STATUS_EREVOKED,
-				  "the version's file cannot be read any more (%s): open the version again",
+				  "this EMA version's file cannot be read any more (%s): open the version again",
 				  status_text(job->status));
 	fetch->copied = job->fetch.bytes;
 	return 0;

@@ -126,8 +126,8 @@ int rights_check_rank(struct call *call, const struct model *model, uint32_t ran
 	call->is_public = true;
 	call->service->counters.requests_denied++;
 	return reason_set(&call->reason, -EACCES,
-	                  "registration %" PRIu64 " of rank %" PRIu32 " of '%s' belongs to %s, and other users may "
-	                  "not send '%s' for it: register the rank yourself",
+	                  "the trainer (registration %" PRIu64 ", rank %" PRIu32 " of '%s') belongs to %s, and other "
+	                  "users may not send '%s' for it: run as that user, or use another name",
 	                  record->epoch, rank, model->name, owner, operation->name);
 }
 
@@ -150,8 +150,9 @@ void rights_hide(struct call *call, int code)
 	    (!model && request->operation == OP_REGISTER) || (is_rank && rights_holds(call, model, (uint32_t)request->rank)))
 		return;
 	call->mismatch = NULL;
-	reason_set(&call->reason, code, "%s; users with read access get details (read-users= and read-groups= in [access] of the "
-	           "daemon's configuration)", status_text(code));
+	reason_set(&call->reason, code,
+	           "%s; the details are hidden, because you lack read access (see read-users= and read-groups= in "
+	           "[access] of the daemon's configuration)", status_text(code));
 }
 
 uint64_t rights_client(const struct call *call, const struct rank_record *record)

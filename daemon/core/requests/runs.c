@@ -388,7 +388,8 @@ static int run_remove(struct call *call, const char *name)
 		code = model_awaits_seed(model) ? 0 : checkpoint_flush(call, model);
 		if (!code)
 			code = reason_set(&call->reason, STATUS_EBUSY,
-			                  "'%s' is being resumed from that archived run: try again later", name);
+			                  "'%s' is being resumed from that archived run, so the run cannot be "
+			                  "deleted now: try again later", name);
 	} else {
 		job = cleanup_job_create(catalog_inventory(call->service, name), &runs, run);
 		if (job)

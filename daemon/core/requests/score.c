@@ -41,7 +41,9 @@ static int version_check(struct call *call, const struct model *model)
 	if (scored_is_there(call->service, model, request))
 		return branch != 0 ? 0 : scored_branch_check(call, model);
 	if (!newest || request->step > newest->step)
-		return reason_set(&call->reason, STATUS_ENOVERSION, "'%s' has no version of step %" PRIu64 ": it is at step %" PRIu64,
+		return reason_set(&call->reason, STATUS_ENOVERSION,
+		                  "'%s' has no version of step %" PRIu64 ": it is at step %" PRIu64 ", so score that "
+		                  "step or an earlier one",
 		                  model->name, request->step, newest ? newest->step : 0);
 	/* The version that a rollback or a resume returns to is published again, with the same values. */
 	if (branch != 0 && fork_step != NO_STEP && request->step <= fork_step)
@@ -112,9 +114,9 @@ static int repeated_keep(struct call *call, struct model *model, const struct sc
 		return version_keep(call, model);
 	if (score && is_best)
 		return reason_set(&call->reason, STATUS_ENOVERSION,
-		                  "step %" PRIu64 " of '%s' was repeated after a resume or rollback; its earlier "
-		                  "version is kept on disk, because that version has a best score that the new one "
-		                  "does not beat",
+		                  "step %" PRIu64 " of '%s' was repeated after a resume or rollback, and its new EMA "
+		                  "and score are not saved: the earlier EMA of that step holds a best score, and is "
+		                  "kept on disk",
 		                  step, model->name);
 	return 0;
 }

@@ -305,7 +305,7 @@ static void verified(struct service *service, const struct instant *now, struct 
 		return;
 	}
 	service_event(service, EVENT_WARNING, model->name, 0,
-		      "%s: the state directory was remounted and lacks the checkpoint: writing it again",
+		      "%s: the state directory was remounted and lacks this model's checkpoint: writing it again",
 		      model->name);
 	on_disk_lose(model);
 	checkpoint_hasten(service, model);

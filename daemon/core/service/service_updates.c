@@ -112,8 +112,8 @@ static void kernels_note(const struct service *service, const struct instant *no
 	faster = kernel_choice_next(&update->kernels) == sets[1];
 	service_event(
 		service, EVENT_NOTICE, model->name, 0,
-		"%s: updates use %s stores from now on, because that way of writing memory is faster on this CPU "
-		"(%.1f ms; %s stores: %.1f ms)",
+		"%s: updates use %s stores from now on, the faster way to write memory on this CPU (%.1f ms; %s "
+		"stores: %.1f ms); the EMA's values are not affected",
 		model->name, sets[faster]->stores, (double)update->kernels.least_us[faster] / 1000,
 		sets[!faster]->stores, (double)update->kernels.least_us[!faster] / 1000);
 }

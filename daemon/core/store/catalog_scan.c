@@ -23,8 +23,9 @@ static void inspected(struct service *service, const struct instant *now, struct
 	if (catalog->patience_ms != 0)
 		catalog->patience_ms = now->monotonic_ms + PATIENCE_MS;
 	if (job->status != 0 && job->status != STATUS_ESHUTDOWN)
-		service_event(service, EVENT_WARNING, job->name, job->status, "%s: its files cannot be inspected: %s",
-			      job->name, store_job_message(job));
+		service_event(service, EVENT_WARNING, job->name, job->status,
+			      "%s: the model's files in the state directory cannot be inspected: %s", job->name,
+			      store_job_message(job));
 	queue_advance(service, now);
 }
 

@@ -106,7 +106,8 @@ static void deleted(struct service *service, const struct instant *now, struct m
 	if (job->deletion.expected.count > 1 || !job->deletion.expected.items[0]->summary.scored)
 		cleanup_schedule(service, now);
 	if (job->status != 0)
-		service_event(service, EVENT_ERROR, job->name, job->status, "%s: files cannot be deleted: %s",
+		service_event(service, EVENT_ERROR, job->name, job->status,
+		              "%s: old files cannot be deleted, and still take disk space: %s",
 			      job->name, store_job_message(job));
 	else if (job->reason.text[0])
 		service_event(service, EVENT_NOTICE, job->name, 0, "%s: %s", job->name, job->reason.text);

@@ -147,8 +147,9 @@ int reading_check_sizes(const struct reading *reading, const struct geometry *ge
 
 		if (geometry->images[p]->image_bytes != profile->file_bytes)
 			return reason_set(reason, STATUS_EVERSION,
-					  "this emad expects profile '%s' to have %" PRIu64 " bytes, but the "
-					  "checkpoint of step %" PRIu64 " has %" PRIu64 ": " OTHER_LAYOUT_HINT,
+					  "the EMA '%s' is stored in another format (this emad expects %" PRIu64 " "
+					  "bytes, but the checkpoint of step %" PRIu64 " has %" PRIu64
+					  "): " OTHER_LAYOUT_HINT,
 					  profile->profile.name, geometry->images[p]->image_bytes,
 					  reading->manifest.step, profile->file_bytes);
 	}
@@ -161,7 +162,7 @@ static void filled(struct service *service, const struct instant *now, struct mo
 
 	if (job->status == 0 && !model_slot_fits(reading->geometry, reading->slot))
 		job->status = reason_set(&job->reason, STATUS_EVERSION,
-					 "its tensor layout is not supported: " OTHER_LAYOUT_HINT);
+					 "the checkpoint's tensor layout is not supported: " OTHER_LAYOUT_HINT);
 	step_end(service, now, model, job, job->status ? READING_REFUSED : READING_FILLED);
 }
 

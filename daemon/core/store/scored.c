@@ -94,8 +94,10 @@ int scored_branch_check(struct call *call, const struct model *model)
 	/* If a branch that linked the two was deleted, nobody knows what they have in common. */
 	if (newest && stored->step <= newest->step && common != NO_STEP && stored->step <= common)
 		return 0;
-	return reason_set(&call->reason, STATUS_ENOVERSION, "step %" PRIu64 " was read from run %016" PRIx64 ", which is not the current run "
-	                  "of '%s' any more: score a newer version", stored->step, stored->run.id, model->name);
+	return reason_set(&call->reason, STATUS_ENOVERSION,
+	                  "cannot score step %" PRIu64 ": it was read from run %016" PRIx64 ", which is not the "
+	                  "current run of '%s' any more; score a newer version",
+	                  stored->step, stored->run.id, model->name);
 }
 
 bool scored_is_repeated(const struct service *service, const struct model *model, const struct request *request)
@@ -240,7 +242,8 @@ int scored_write(struct call *call, struct model *model)
 		return is_kept ? 0 : scores_note_kept(facts_scores(&model->facts), step, stored->run.id);
 	if (steps_is_trained(call->service, name))
 		return reason_set(&call->reason, STATUS_EEXISTS,
-		                  "cannot save the scored version as '%s': another model has that name",
+		                  "cannot save the scored version as '%s': another model has that name; remove that "
+		                  "model, or train under another name",
 		                  name);
 	if (!is_in_memory)
 		return reason_set(&call->reason, STATUS_ENOVERSION,

@@ -242,7 +242,8 @@ static void begin(struct service *service, const struct instant *now, struct mod
 		return;
 	service->counters.snapshots_failed += bits_count(profiles);
 	event(service, EVENT_ERROR, model, newest->step, status_name(code),
-	      "%s: the snapshot of step %" PRIu64 " was not written: %s", model->name, newest->step, status_text(code));
+	      "%s: the snapshot of step %" PRIu64 " was not written, so post-hoc EMA cannot use that step: %s",
+	      model->name, newest->step, status_text(code));
 }
 
 /* ---- going back -------------------------------------------------------------------------------------------------- */
@@ -256,8 +257,8 @@ static void rewound(struct service *service, const struct instant *now, struct m
 
 		if (item->status != 0)
 			event(service, EVENT_ERROR, model, job->snapshots.step, status_name(item->status),
-			      "%s/%s: the snapshots after step %" PRIu64 " could not be archived after the rollback: "
-			      "%s",
+			      "%s/%s: the snapshots (saved EMAs) after step %" PRIu64 " could not be archived after "
+			      "the rollback: %s",
 			      model->name, item->file.profile, job->snapshots.step, item->reason.text);
 		else if (kept && kept->has_step && item->newest_step != NO_STEP)
 			kept->step = item->newest_step;
@@ -411,7 +412,8 @@ static void item_take(struct service *service, struct model *model, uint64_t ste
 	} else {
 		service->counters.snapshots_failed++;
 		event(service, EVENT_ERROR, model, step, status_name(item->status),
-		      "%s/%s: the snapshot of step %" PRIu64 " was not written: %s",
+		      "%s/%s: the snapshot of step %" PRIu64 " was not written, so post-hoc EMA cannot use that "
+		      "step: %s",
 		      model->name, item->file.profile, step, why);
 	}
 	if (!kept || item->status == STATUS_ESHUTDOWN)
@@ -442,8 +444,8 @@ static void written(struct service *service, const struct instant *now, struct m
 	snapshots->writing = false;
 	if (snapshots->skipped_count > 0 && service->counters.snapshots_written > written_count) {
 		event(service, EVENT_WARNING, model, job->snapshots.step, NULL,
-		      "%s: %" PRIu64 " snapshots were skipped, because the disk cannot keep up: raise the interval in "
-		      "snapshot= or posthoc=",
+		      "%s: %" PRIu64 " snapshots (saved EMAs) were skipped, because the disk cannot keep up: raise "
+		      "the interval in snapshot= or posthoc=",
 		      model->name, snapshots->skipped_count);
 		snapshots->skipped_count = 0;
 	}

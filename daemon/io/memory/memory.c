@@ -37,10 +37,11 @@ static void segment_keep(const struct memory_maker *maker, const struct memory *
 	code = maker->options.keep(maker->options.context, name, memory->fd);
 	if (code && !reason->text[0])
 		reason_set(reason, code,
-		           "shared memory segment %s (%" PRIu64 " bytes) will not survive a restart of the daemon: %s",
+		           "a part of an EMA's shared memory (segment %s, %" PRIu64 " bytes) will not survive a "
+		           "restart of the daemon: %s",
 		           name, memory->bytes,
-		           code == -EXFULL ? "systemd's fd store is full, so after a crash its model resumes from its "
-"last checkpoint: raise FileDescriptorStoreMax=" : strerror(-code));
+		           code == -EXFULL ? "systemd's fd store is full, so after a crash the EMA resumes from its "
+		                             "last checkpoint: raise FileDescriptorStoreMax=" : strerror(-code));
 }
 
 void memory_forget(const struct memory_maker *maker, const char *name)
@@ -80,7 +81,7 @@ static int first_step_check(struct segment_order *order, uint64_t need)
 		return 0;
 	order->lacking_bytes = need + SPARE_BYTES - have;
 	return reason_set(&order->reason, STATUS_EMEMORY,
-	                  "together with the gradients and optimizer state it needs %" PRIu64 " MB, but only "
+	                  "the EMA, the gradients and the optimizer state together need %" PRIu64 " MB, but only "
 	                  "%" PRIu64 " MB are left in this container (%d MB are reserved): give the container more "
 	                  "memory, or train a smaller model",
 	                  need / 1000000, have / 1000000, SPARE_BYTES / 1000000);
@@ -304,8 +305,8 @@ static void disk_warn(const struct memory_maker *maker)
 	char text[512];
 
 	snprintf(text, sizeof text,
-	         "the segments directory '%.200s' is not on a tmpfs, so disk writes will slow down updates: mount a "
-	         "tmpfs there, or use /dev/shm/emad",
+	         "the shared memory directory '%.200s' (--segments-dir) is not on a tmpfs, so disk writes will slow "
+	         "down updates: mount a tmpfs there, or use /dev/shm/emad",
 	         maker->directory.path);
 	maker->options.say(maker->options.context, EVENT_WARNING, text);
 }
@@ -341,7 +342,7 @@ int memory_start(const struct memory_options *options, struct memory_maker **ret
 
 		memory_directory_close(&maker->directory);
 		free(maker);
-		return reason_set(reason, error, "cannot create the thread that allocates segments: %s: %s",
+		return reason_set(reason, error, "cannot create the thread that allocates shared memory: %s: %s",
 				  strerror(-error), hint);
 	}
 	*ret_maker = maker;

@@ -28,17 +28,19 @@ static int owner_check(const struct memory_directory *directory, struct reason *
 	struct stat facts;
 
 	if (fstat(directory->fd, &facts) != 0)
-		return reason_set(reason, -errno, "the segments directory '%s' cannot be accessed: %s", directory->path,
+		return reason_set(reason, -errno,
+		                  "the shared memory directory '%s' cannot be accessed: %s; check --segments-dir",
+		                  directory->path,
 		                  strerror(errno));
 	if (facts.st_uid != geteuid())
 		return reason_set(reason, -EPERM,
-		                  "the segments directory '%s' belongs to uid %u, and the daemon is uid %u: choose a "
-		                  "directory of the daemon's user with --segments-dir, such as /dev/shm/emad",
+		                  "the shared memory directory '%s' belongs to uid %u, and the daemon is uid %u: "
+		                  "choose a directory of the daemon's user with --segments-dir, such as /dev/shm/emad",
 		                  directory->path, facts.st_uid, geteuid());
 	if (facts.st_mode & 022)
 		return reason_set(reason, -EPERM,
-		                  "the segments directory '%s' has the permissions %04o, but only its owner may have write access: run "
-		                  "'chmod 0700 %.200s'",
+		                  "the shared memory directory '%s' has the permissions %04o, but only its owner may "
+		                  "have write access: run 'chmod 0700 %.200s'",
 		                  directory->path, facts.st_mode & 07777, shell_word(directory->path).text);
 	return 0;
 }
@@ -49,14 +51,15 @@ static int system_check(struct memory_directory *directory, struct reason *reaso
 	struct statfs system;
 
 	if (fstatfs(directory->fd, &system) != 0)
-		return reason_set(reason, -errno, "the segments directory '%s' cannot be accessed: %s", directory->path,
+		return reason_set(reason, -errno, "the shared memory directory '%s' cannot be accessed: %s; check "
+		                                  "--segments-dir", directory->path,
 		                  strerror(errno));
 	directory->is_memory = system.f_type == TMPFS_MAGIC;
 	/* A hugetlbfs cannot free or make a part of a huge page. */
 	if (system.f_type == HUGETLBFS_MAGIC)
 		return reason_set(reason, -EOPNOTSUPP,
-		                  "the segments directory '%s' is on a hugetlbfs, which is not supported: use a tmpfs "
-		                  "(mount it with huge=always for huge pages)",
+		                  "the shared memory directory '%s' is on a hugetlbfs, which is not supported: use a "
+		                  "tmpfs (mount it with huge=always for huge pages)",
 		                  directory->path);
 	return 0;
 }
@@ -85,14 +88,16 @@ static int lock_take(const struct memory_directory *directory, struct reason *re
 	if (flock(directory->fd, LOCK_EX | LOCK_NB) == 0)
 		return pid_write(directory, reason);
 	if (errno != EWOULDBLOCK)
-		return reason_set(reason, -errno, "the segments directory '%s' cannot be locked: %s", directory->path,
+		return reason_set(reason, -errno,
+		                  "the shared memory directory '%s' cannot be locked: %s; choose another one with "
+		                  "--segments-dir", directory->path,
 		                  strerror(errno));
 	fd = openat(directory->fd, PID_NAME, O_RDONLY | O_NOFOLLOW | O_NONBLOCK | O_CLOEXEC);
 	lock_holder_tell(fd, directory->fd, holder);
 	if (fd >= 0)
 		close(fd);
 	return reason_set(reason, -EEXIST,
-	                  "the segments directory '%s' is used by another emad, %s: stop it, or choose another "
+	                  "the shared memory directory '%s' is used by another emad, %s: stop it, or choose another "
 	                  "directory with --segments-dir", directory->path, holder);
 }
 
@@ -102,10 +107,14 @@ int memory_directory_open(const char *path, struct memory_directory *ret_directo
 	int code;
 
 	if (mkdir(path, 0700) != 0 && errno != EEXIST)
-		return reason_set(reason, -errno, "the segments directory '%s' cannot be created: %s", path, strerror(errno));
+		return reason_set(reason, -errno,
+		                  "the shared memory directory '%s' cannot be created: %s; choose another one with "
+		                  "--segments-dir", path, strerror(errno));
 	directory.fd = open(path, O_RDONLY | O_DIRECTORY | O_NOFOLLOW | O_CLOEXEC);
 	if (directory.fd < 0)
-		return reason_set(reason, -errno, "the segments directory '%s' cannot be opened: %s%s", path, strerror(errno),
+		return reason_set(reason, -errno,
+		                  "the shared memory directory '%s' cannot be opened: %s%s; check --segments-dir",
+		                  path, strerror(errno),
 		                  errno == ENOTDIR || errno == ELOOP ? "; it is a link or a file, not a directory" : "");
 	code = owner_check(&directory, reason);
 	if (!code)
@@ -141,8 +150,9 @@ int memory_directory_check(const struct memory_directory *directory, uint64_t by
 	if (system.f_blocks == 0 || bytes <= free_bytes)
 		return 0;
 	return reason_set(reason, STATUS_EMEMORY,
-	                  "%" PRIu64 " MB are needed and %" PRIu64 " of %" PRIu64 " MB are free in the segments directory "
-	                  "'%s': make that file system larger (mount -o remount,size=...; docker run --shm-size=...)",
+	                  "%" PRIu64 " MB are needed and %" PRIu64 " of %" PRIu64 " MB are free in the shared memory "
+	                  "directory '%s': make that file system larger (mount -o remount,size=...; docker run "
+	                  "--shm-size=...)",
 	                  bytes / 1000000, free_bytes / 1000000, (uint64_t)system.f_blocks * system.f_frsize / 1000000,
 	                  directory->path);
 }
@@ -185,7 +195,9 @@ int memory_directory_read(const struct memory_directory *directory, const struct
 	uint64_t count = 0;
 
 	if (!stream) {
-		code = reason_set(reason, -errno, "the segments directory '%s' cannot be read: %s", directory->path,
+		code = reason_set(reason, -errno,
+		                  "the shared memory directory '%s' cannot be read: %s; check --segments-dir",
+		                  directory->path,
 		                  strerror(errno));
 		if (own >= 0)
 			close(own);

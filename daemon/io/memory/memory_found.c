@@ -76,14 +76,16 @@ static int finding_add(struct finding *finding, const char *name, int fd, bool i
 		return 0;
 	}
 	if (is_known(&finding->found, segment)) {
-		say(maker, "shared memory segment %s was found twice: the second one is ignored", name);
+		say(maker,
+		    "the previous daemon's shared memory segment %s was found twice: the duplicate is ignored", name);
 		close(fd);
 		return 0;
 	}
 	code = memory_segment_take(fd, segment, !is_file, &memory, &detail);
 	if (code == STATUS_ECORRUPT) {
 		say(maker,
-		    "shared memory segment %s, left by an earlier daemon%s%.200s, cannot be used and is removed: %s",
+		    "shared memory segment %s, left by an earlier daemon%s%.200s, cannot be used and is removed: %s; "
+		    "if it held an EMA, that EMA may fall back to its last checkpoint",
 		    name,
 		    is_file ? " in " : "", is_file ? maker->directory.path : "", detail.text);
 		memory_forget(maker, name);
@@ -91,7 +93,8 @@ static int finding_add(struct finding *finding, const char *name, int fd, bool i
 	}
 	if (code)
 		return reason_set(finding->reason, code,
-				  "shared memory segment %s, left by an earlier daemon, cannot be taken over: %.400s",
+				  "cannot recover the previous daemon's EMAs, because shared memory segment %s "
+				  "cannot be taken over: %.400s",
 				  name,
 		                  detail.text);
 	code = finding_append(finding, &memory);

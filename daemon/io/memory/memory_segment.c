@@ -146,8 +146,8 @@ static const char *hint_of(const struct memory *memory, int directory, int code)
 	struct rlimit limit;
 
 	if (memory->fd < 0 && directory < 0 && (code == -EPERM || code == -EACCES || code == -ENOSYS))
-		return "; memfd_create is denied, usually by a container's seccomp profile: allow it, or keep segments in files with "
-		       "--segments-dir /dev/shm/emad";
+		return "; memfd_create is denied, usually by a container's seccomp profile: allow it, or keep the "
+		       "shared memory in files with --segments-dir /dev/shm/emad";
 	if (code == -EFBIG)
 		return "; raise LimitFSIZE= of the unit (in a shell ulimit -f)";
 	if (code == -ENOENT && memory->fd >= 0)
@@ -225,8 +225,8 @@ static int facts_check(int fd, bool is_sealed, const struct stat *facts, struct 
 		return reason_set(reason, STATUS_ECORRUPT, "it is not open for reading and writing");
 	if (is_sealed && (seals < 0 || (seals & SEALS) != SEALS))
 		return reason_set(reason, STATUS_ECORRUPT,
-		                  "its size is not sealed (seals %#x, and %#x are needed), so another process could "
-		                  "resize it",
+		                  "another process could resize it and crash the daemon (it has the memfd seals %#x, "
+		                  "and %#x are needed)",
 		                  (unsigned)(seals < 0 ? 0 : seals), (unsigned)SEALS);
 	return 0;
 }
@@ -243,9 +243,9 @@ int memory_segment_files_short(uint64_t segment_count, struct reason *reason)
 
 	(void)getrlimit(RLIMIT_NOFILE, &limit);
 	return reason_set(reason, -EMFILE,
-	                  "%.200s; all %" PRIu64 " segments need %" PRIu64 " open files, and %" PRIu64 " may be open: "
-	                  "raise LimitNOFILE= of the unit (docker run --ulimit nofile=%" PRIu64 "; in a shell ulimit "
-	                  "-Hn); the models in them are preserved meanwhile",
+	                  "%.200s; all %" PRIu64 " shared memory segments need %" PRIu64 " open files, but the limit "
+	                  "is %" PRIu64 ": raise LimitNOFILE= of the unit (docker run --ulimit nofile=%" PRIu64 "; "
+	                  "in a shell ulimit -Hn); the models in them are preserved meanwhile",
 	                  reason->text, segment_count, needed, (uint64_t)limit.rlim_cur, needed);
 }
 

@@ -33,7 +33,9 @@ static uint8_t *body_make(struct connection *connection, struct reason *reason)
 		return NULL;
 	place = malloc(bytes);
 	if (!place) {
-		reason_set(reason, -ENOMEM, "there is no memory for a message body of %" PRIu64 " bytes: try again later", bytes);
+		reason_set(reason, -ENOMEM,
+		           "the daemon has no memory to receive a message of %" PRIu64 " bytes: try again later",
+		           bytes);
 		if (bytes > BODY_SMALL_BYTES)
 			share_give(&connection->share, SHARE_BODY_BYTES, bytes);
 	}

@@ -70,12 +70,14 @@ static int tls_make(const struct transport_tls *tls, nng_tls_config **ret_config
 	int code = nng_tls_config_alloc(&config, NNG_TLS_MODE_SERVER);
 
 	if (code)
-		return reason_set(reason, pending_error(code), "TLS cannot be used: %s", nng_strerror(code));
+		return reason_set(reason, pending_error(code),
+		                  "TLS cannot be used: %s; check that emad's NNG library was built with TLS",
+		                  nng_strerror(code));
 	code = nng_tls_config_own_cert(config, tls->certificate, tls->key, NULL);
 	if (code)
 		what = "tls-certificate= and tls-key= are invalid or do not match";
 	if (!code && tls->authority) {
-		what = "tls-ca= cannot be used";
+		what = "tls-ca= cannot be used (it must hold certificates in PEM format)";
 		code = nng_tls_config_ca_chain(config, tls->authority, NULL);
 	}
 	/* A client without a certificate is told so: see transport_place.c. */

@@ -35,7 +35,7 @@ static bool sizes_look(const struct files_place *place, int directory, const str
 			continue;
 		whole = false;
 		snprintf(at->reason, sizeof at->reason,
-		         "%s has %" PRIu64 " bytes, its manifest says %" PRIu64 ": the checkpoint is damaged",
+		         "%s has %" PRIu64 " bytes, but manifest.json says %" PRIu64 ": the checkpoint is damaged",
 		         name, bytes,
 		         summary->files[i].bytes);
 	}

@@ -95,7 +95,7 @@ int files_average_read(const struct files_place *place, int fd, const char *name
 	if (code || checksum == file->checksum)
 		return code;
 	return reason_set(reason, STATUS_ECORRUPT,
-			  "%s is damaged: its checksum is %016" PRIx64 ", but the manifest says %016" PRIx64, name,
+			  "%s is damaged: its checksum is %016" PRIx64 ", but manifest.json says %016" PRIx64, name,
 			  checksum, file->checksum);
 }
 
@@ -111,7 +111,8 @@ int files_manifest_read(const struct files_place *place, int directory, char **r
 	if (bytes > GENERATION_TEXT_BYTES_MAX) {
 		place->calls->close(fd);
 		return reason_set(reason, STATUS_ECORRUPT,
-				  "%s is too large: it has %" PRIu64 " bytes, and at most %" PRIu64 " are allowed",
+				  "%s is damaged or too large: it has %" PRIu64 " bytes, and at most %" PRIu64 " are "
+				  "allowed",
 				  FILES_MANIFEST, bytes, GENERATION_TEXT_BYTES_MAX);
 	}
 	text = malloc(bytes + 1);

@@ -154,8 +154,8 @@ static int item_fill(const struct files_place *place, int directory, const struc
 		return code;
 	if (bytes != item->byte_count)
 		code = reason_set(reason, STATUS_ECORRUPT,
-				  "%s has %" PRIu64 " bytes, but the checkpoint's manifest says %" PRIu64 ": the "
-				  "file is damaged",
+				  "%s has %" PRIu64 " bytes, but the checkpoint's manifest.json says %" PRIu64 ": "
+				  "the file is damaged",
 		                  name, bytes, item->byte_count);
 	if (!code)
 		code = files_average_read(place, fd, name, item, reason);

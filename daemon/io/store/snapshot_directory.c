@@ -111,14 +111,20 @@ static int label_set(const struct snapshot_directory *directory, int parent, con
 
 	if (directory->owner.id != 0) {
 		if (place->calls->renameat(parent, before, parent, label) != 0)
-			return failed(directory, "cannot rename the label", before);
+			return failed(directory,
+			              "cannot record which run the saved EMAs belong to: cannot rename the file",
+			              before);
 	} else {
 		fd = place->calls->openat(parent, label, O_WRONLY | O_CREAT | O_NOFOLLOW | O_NONBLOCK | O_CLOEXEC, 0600);
 		if (fd < 0)
-			return failed(directory, "cannot create the label", label);
+			return failed(directory,
+			              "cannot record which run the saved EMAs belong to: cannot create the file",
+			              label);
 		place->calls->close(fd);
 	}
-	return files_synchronise(place, parent) == 0 ? 0 : failed(directory, "cannot sync the label", label);
+	return files_synchronise(place, parent) == 0 ? 0 : failed(directory,
+	                                                          "cannot record which run the saved EMAs belong to: "
+	                                                          "cannot flush the file", label);
 }
 
 int snapshot_directory_label(struct snapshot_directory *directory, const struct run_identity *owner)
@@ -201,7 +207,7 @@ static int files_move(struct snapshot_directory *from, size_t count, const struc
 	for (; from->steps.count > count; from->steps.count--) {
 		retention_name_write(from->steps.items[from->steps.count - 1].step, name);
 		if (from->workspace->place->calls->renameat(from->fd, name, to->fd, name) != 0)
-			return failed(from, "cannot move the earlier file", name);
+			return failed(from, "cannot archive the saved EMA", name);
 	}
 	code = synchronise(to);
 	return code ? code : synchronise(from);

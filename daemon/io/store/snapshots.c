@@ -101,7 +101,7 @@ static void thin(const struct snapshot_directory *directory, uint64_t step, stru
 		if (directory->workspace->place->calls->unlinkat(directory->fd, name, 0) == 0)
 			thinned_add(&item->thinned, &files[i]);
 		else if (errno != ENOENT)
-			(void)failed(directory, "cannot delete the old snapshot", name);
+			(void)failed(directory, "cannot delete the old EMA snapshot", name);
 	}
 	free(files);
 }

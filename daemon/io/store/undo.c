@@ -44,7 +44,10 @@ static int note_write(struct workspace *workspace, struct reason *reason)
 		code = files_file_write(place, fd, TEMPORARY, &content, reason);
 		if (!code &&
 		    (place->calls->renameat(fd, TEMPORARY, fd, NOTE) != 0 || files_synchronise(place, fd) != 0))
-			code = files_failed(place, reason, "cannot write the recovery file", NOTE);
+			code = files_failed(place, reason,
+					    "cannot record which run to restore if this job exits before training: "
+					    "cannot write",
+					    NOTE);
 		place->calls->close(fd);
 	}
 	free(text);
@@ -87,7 +90,9 @@ static int note_delete(struct workspace *workspace, struct reason *reason)
 	if (directory_open(workspace, STORED_UNDO, false, &fd, &ignored) == 0) {
 		(void)place->calls->unlinkat(fd, TEMPORARY, 0);
 		if (place->calls->unlinkat(fd, NOTE, 0) != 0 && errno != ENOENT)
-			code = files_failed(place, reason, "cannot delete the recovery file", NOTE);
+			code = files_failed(place, reason,
+					    "cannot delete the outdated record of which run to restore, the file",
+					    NOTE);
 		place->calls->close(fd);
 	}
 	stored_name_write(workspace->job->directory, STORED_UNDO, step.directory);

@@ -661,13 +661,13 @@ def test_a_control_group_without_room_for_the_first_step_refuses_the_training(tm
     try:
         with emad.Client(process.url) as client:
             with pytest.raises(
-                emad.OutOfMemoryError, match=r"it needs \d+ MB, but only \d+ MB are left in this container"
+                emad.OutOfMemoryError, match=r"together need \d+ MB, but only \d+ MB are left in this container"
             ):
                 emad.torch.ModelEMA(model, optimizer=torch.optim.Adam(model.parameters()), name="net", client=client)
             assert is_there or not client.list()["models"]
             with pytest.warns(
                 RuntimeWarning,
-                match=r"may run out of memory in its first step.* it needs \d+ MB, but only \d+ MB are left",
+                match=r"may run out of memory in its first step.* together need \d+ MB, but only \d+ MB are left",
             ):
                 ema = emad.torch.ModelEMA(model, optimizer=Lion(model.parameters()), name="net", client=client)
             ema.update(model)

@@ -57,7 +57,8 @@ def test_a_model_takes_what_it_needs(own: DaemonProcess) -> None:
         client.trainer("net", VALUES, profiles={"ema": "constant:decay=0.5"}) as trainer,
     ):
         told = re.search(
-            r"; (\d+) MB of weights, (\d+) MB in the daemon, and up to (\d+) MB while it is read", trainer.report
+            r"; (\d+) MB of weights, (\d+) MB in the daemon, and up to (\d+) MB while the EMA is being read",
+            trainer.report,
         )
         assert told, trainer.report
         assert [round(int(told[i]) / int(told[1])) for i in (2, 3)] == [3, 5]

@@ -88,7 +88,8 @@ START_TEST(ends_at_its_limit_with_both_numbers)
 	free(text);
 	text = object_of(ATTRIBUTES_BYTES_MAX + 1);
 	ck_assert_int_eq(attributes_parse(text, ATTRIBUTES_BYTES_MAX + 1, &json, &reason), STATUS_ELIMIT);
-	ck_assert_str_eq(reason.text, "the attributes are 32769 bytes of JSON, and the limit is 32768");
+	ck_assert_str_eq(reason.text, "the attributes are 32769 bytes of JSON, and the limit is 32768: make them "
+	                              "smaller");
 	free(text);
 }
 END_TEST

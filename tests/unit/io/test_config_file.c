@@ -237,7 +237,7 @@ static const struct {
 	{ "[model a]\nguards=nonfinite=refuse ; loss_max 10\n", 2, "[model] guards: 'loss_max 10' after the ';'" },
 	/* Paths as a shell, a unit and a browser have them. */
 	{ "[daemon]\nstate-dir=/home/${USER}/ema\n", 2, "[daemon] state-dir=/home/${USER}/ema: '$' was taken as a character of the path: "
-	  "if that is intended, quote the path in the configuration file" },
+	  "if it is intended, quote the path in the configuration file" },
 	{ "[daemon]\nstate-dir=/var/lib/ema/%i\n", 2, "'%' was taken" },
 	{ "[daemon]\nstate-dir=/srv/my\\ disk\n", 2, "'\\' was taken" },
 	{ "[daemon]\nstate-dir=/srv/\"my disk\"/ema\n", 2, "'\"' was taken" },
@@ -271,7 +271,8 @@ static const struct {
 	{ "[model a]\nprofiles=\"ema=yolo:decay=0.9 , tau=2.000\"\n", 2, "[model] profiles: ema: the '.' in 2.000" },
 	{ "[model a]\nprofiles=ema=yolo;copy=^layer.*$\n", 2, "[model] profiles: ema: rule 1 (^layer.*$): '^' is matched literally" },
 	/* A list of which the first line was taken out of force, and the rest was not. */
-	{ "[access]\nread-users=5\n#push-users=6\n  7\n", 4, "continues read-users, but follows a commented-out push-users=" },
+	{ "[access]\nread-users=5\n#push-users=6\n  7\n", 4, "continues read-users, not the commented-out "
+	                                                     "push-users=" },
 	/* Numbers without a unit, and those that another program has made of an octal one. */
 	{ "[checkpoint]\ncheckpoint-bandwidth=200\n", 2, "checkpoint-bandwidth=200 is in bytes: write 200M" },
 	{ "[checkpoint]\ncheckpoint-bandwidth=200Mb\n", 2, "checkpoint-bandwidth=200Mb is in bytes: write 200M, or 25M if bits are meant" },
@@ -660,7 +661,8 @@ START_TEST(too_many_files_are_refused_with_the_limit)
 	}
 	read_all();
 	ck_assert_uint_eq(faults.count, 1);
-	ck_assert_msg(strstr(faults.reasons[0].text, "063.conf' was not read: at most 64 files") != NULL, "%s",
+	ck_assert_msg(strstr(faults.reasons[0].text, "063.conf' was not read: the configuration may have at most "
+	                                             "64 files") != NULL, "%s",
 	              faults.reasons[0].text);
 }
 END_TEST

@@ -393,7 +393,7 @@ START_TEST(a_file_that_cannot_be_thinned_is_told_beside_one_that_is_there)
 	fault.countdown = 1;
 	fault.error = EIO;
 	ck_assert_int_eq(job_run(&job), 0);
-	ck_assert_ptr_nonnull(strstr(job.snapshots.items[0].reason.text, "cannot delete the old snapshot"));
+	ck_assert_ptr_nonnull(strstr(job.snapshots.items[0].reason.text, "cannot delete the old EMA snapshot"));
 	ck_assert_str_eq(names("a/b"), "10 20 30");
 }
 END_TEST

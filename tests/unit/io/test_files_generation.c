@@ -598,7 +598,7 @@ START_TEST(a_list_has_all_that_there_is_newest_first)
 		ck_assert(at[i].keeps == (i == 2));
 		ck_assert(at[i].whole == (i > 0));
 	}
-	ck_assert_ptr_nonnull(strstr(at[0].reason, "70001 bytes, its manifest says 70000"));
+	ck_assert_ptr_nonnull(strstr(at[0].reason, "70001 bytes, but manifest.json says 70000"));
 	ck_assert_uint_eq(job->history.listing->snapshot_count, 2);
 	ck_assert_uint_eq(job->history.listing->snapshots[0].step, 32);
 	ck_assert_uint_eq(job->history.listing->snapshots[1].step, 16);

@@ -310,7 +310,8 @@ START_TEST(what_cannot_be_kept_is_there_all_the_same_and_told)
 	memory = make(5, 2, PAGE);
 	ck_assert_int_eq(made->status, 0);
 	ck_assert_ptr_nonnull(memory[1].base);
-	ck_assert_msg(strstr(made->reason.text, "emad-0000000000000005 (4096 bytes) will not survive a restart") != NULL,
+	ck_assert_msg(strstr(made->reason.text, "emad-0000000000000005, 4096 bytes) will not survive a "
+	                                        "restart") != NULL,
 	              "%s", made->reason.text);
 	memory_drop(maker, &memory[0]);
 	memory_drop(maker, &memory[1]);
@@ -350,7 +351,7 @@ static const struct {
 	{ "emad-00000000000000ff", 5000, 0600, SEALS, 0, false, false, false, "it has 5000 bytes, which is not a multiple" },
 	{ "emad-00000000000000ff", PAGE, 0640, SEALS, 0, false, false, false, "its permissions are 0640" },
 	{ "emad-00000000000000ff", PAGE, 0602, SEALS, 0, false, false, false, "its permissions are 0602" },
-	{ "emad-00000000000000ff", PAGE, 0600, F_SEAL_SHRINK, 0, false, false, false, "its size is not sealed (seals 0x2" },
+	{ "emad-00000000000000ff", PAGE, 0600, F_SEAL_SHRINK, 0, false, false, false, "it has the memfd seals 0x2" },
 	{ "emad-00000000000000ff", PAGE, 0600, SEALS | F_SEAL_WRITE, 0, false, false, false, "cannot be mapped" },
 	{ "emad-00000000000000ff", 4 * PAGE, 0600, SEALS, 0, true, false, false, "none of its 16384 bytes are allocated" },
 	{ "emad-00000000000000ff", PAGE, 0600, SEALS, 0, false, true, false, "not open for reading and writing" },
@@ -459,8 +460,8 @@ START_TEST(too_few_open_files_lose_nothing)
 		count++;
 	close(spare[--count]);
 	ck_assert_int_eq(memory_find(maker, handed, 3, &found, &reason), -EMFILE);
-	ck_assert_msg(strstr(reason.text, "left by an earlier daemon, cannot be taken over: its 4096 bytes cannot be mapped: "
-	                     "Too many open files; all 3 segments need ") != NULL, "%s", reason.text);
+	ck_assert_msg(strstr(reason.text, " cannot be taken over: its 4096 bytes cannot be mapped: "
+	                     "Too many open files; all 3 shared memory segments need ") != NULL, "%s", reason.text);
 	while (count > 0)
 		close(spare[--count]);
 	drain();

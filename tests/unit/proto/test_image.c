@@ -262,7 +262,8 @@ START_TEST(metadata_that_do_not_fit_leave_the_region_untouched)
 	memset(region, 0xaa, image->data_offset);
 	metadata.value_bytes = fits + 1;
 	ck_assert_int_eq(image_header_write(image, region, &metadata, 1, &reason), STATUS_ELIMIT);
-	snprintf(expected, sizeof(expected), "the metadata is too large: %zu bytes as JSON, and the limit is %zu", room + 1,
+	snprintf(expected, sizeof(expected), "the metadata is too large: %zu bytes as JSON, and the limit is %zu: "
+	                                     "pass less metadata", room + 1,
 	         room);
 	ck_assert_str_eq(reason.text, expected);
 	for (size_t i = 0; i < image->data_offset; i++)

@@ -441,12 +441,18 @@ struct compare_case {
 
 static const struct compare_case compare_cases[] = {
 	{"head.weight", DTYPE_F32, false, 12, 2, ""},
-	{"tail.weight", DTYPE_F32, false, 12, 2, "tensor 1 is called 'tail.weight' here, 'head.weight' in the stored run"},
-	{"head.weight", DTYPE_BF16, false, 12, 2, "tensor 'head.weight' has dtype BF16 here, F32 in the stored run"},
-	{"head.weight", DTYPE_F32, true, 12, 2, "tensor 'head.weight' is a buffer here, a parameter in the stored run"},
-	{"head.weight", DTYPE_F32, false, 10, 2, "tensor 'head.weight' has shape [10,64] here, [12,64] in the stored run"},
-	{"head.weight", DTYPE_F32, false, 12, 1, "tensor 'head.weight' has shape [12] here, [12,64] in the stored run"},
-	{"head.weight", DTYPE_F32, false, 12, 0, "tensor 'head.weight' has shape [] here, [12,64] in the stored run"},
+	{"tail.weight", DTYPE_F32, false, 12, 2, "tensor 1 is called 'tail.weight' in this model, but "
+	                                         "'head.weight' in the stored run"},
+	{"head.weight", DTYPE_BF16, false, 12, 2, "tensor 'head.weight' has dtype BF16 in this model, but F32 in "
+	                                          "the stored run"},
+	{"head.weight", DTYPE_F32, true, 12, 2, "tensor 'head.weight' is a buffer in this model, but a parameter "
+	                                        "in the stored run"},
+	{"head.weight", DTYPE_F32, false, 10, 2, "tensor 'head.weight' has shape [10,64] in this model, but "
+	                                         "[12,64] in the stored run"},
+	{"head.weight", DTYPE_F32, false, 12, 1, "tensor 'head.weight' has shape [12] in this model, but [12,64] "
+	                                         "in the stored run"},
+	{"head.weight", DTYPE_F32, false, 12, 0, "tensor 'head.weight' has shape [] in this model, but [12,64] in "
+	                                         "the stored run"},
 };
 
 static struct manifest *compared(const struct compare_case *row)
@@ -482,9 +488,11 @@ START_TEST(names_the_tensor_that_only_one_side_has)
 	add_whole(shorter, "first", DTYPE_F32, SHAPE(3));
 	finish(shorter);
 	ck_assert_int_eq(manifest_compare(longer, shorter, &reason), STATUS_EMANIFEST);
-	ck_assert_str_eq(reason.text, "tensor 'head.weight' exists only here: there are 2 tensors here, 1 in the stored run");
+	ck_assert_str_eq(reason.text, "tensor 'head.weight' exists only in this model: this model has 2 tensors, "
+	                              "and the stored run has 1");
 	ck_assert_int_eq(manifest_compare(shorter, longer, &reason), STATUS_EMANIFEST);
-	ck_assert_str_eq(reason.text, "tensor 'head.weight' exists only in the stored run: there are 1 tensors here, 2 in the stored run");
+	ck_assert_str_eq(reason.text, "tensor 'head.weight' exists only in the stored run: this model has 1 "
+	                              "tensors, and the stored run has 2");
 	manifest_destroy(longer);
 	manifest_destroy(shorter);
 }
@@ -559,28 +567,31 @@ static const struct {
          5,
          {{0, {0, 0}, {5, 2}}, {1, {5, 0}, {3, 4}}, {0, {2, 4}, {6, 2}}, {1, {0, 2}, {2, 4}}, {0, {2, 2}, {3, 2}}},
          ""},
-	{1, 0, {{0}}, "tensor 'w': 48 of 48 elements are held by none of the 1 ranks; the ranks' shards together "
-	              "must cover the whole tensor"},
+	{1, 0, {{0}}, "tensor 'w': 48 of 48 elements are held by none of the 1 ranks; fix the sharding, so that "
+	              "the ranks' shards cover the whole tensor"},
 	{2,
          2,
          {{1, {0, 0}, {4, 6}}, {0, {4, 0}, {4, 5}}},
-         "tensor 'w': 4 of 48 elements are held by none of the 2 ranks; the ranks' shards together must cover the "
-         "whole tensor"},
+         "tensor 'w': 4 of 48 elements are held by none of the 2 ranks; fix the sharding, so that the ranks' "
+         "shards cover the whole tensor"},
 	{2,
          2,
          {{0, {0, 0}, {8, 6}}, {1, {7, 5}, {1, 1}}},
-         "tensor 'w': ranks 0 and 1 overlap: [8,6] at [0,0], and [1,1] at [7,5]; each element must have one owner"},
+         "tensor 'w': the shards of ranks 0 and 1 overlap (shape [8,6] at offset [0,0], and shape [1,1] at offset "
+         "[7,5]); fix the sharding, so that only one rank sends each element"},
 	{2,
          2,
          {{0, {0, 0}, {8, 6}}, {1, {0, 0}, {8, 6}}},
-         "tensor 'w': ranks 0 and 1 overlap: [8,6] at [0,0], and [8,6] at [0,0]; each element must have one owner"},
+         "tensor 'w': the shards of ranks 0 and 1 overlap (shape [8,6] at offset [0,0], and shape [8,6] at offset "
+         "[0,0]); fix the sharding, so that only one rank sends each element"},
 	/* As many elements as the tensor has, but some twice and some not at all. */
 	{2,
          2,
          {{1, {0, 0}, {4, 6}}, {0, {3, 0}, {4, 6}}},
-         "tensor 'w': ranks 0 and 1 overlap: [4,6] at [3,0], and [4,6] at [0,0]; each element must have one owner"},
-	{1, 2, {{0, {0, 0}, {8, 6}}, {0, {1, 1}, {1, 1}}}, "tensor 'w': the shards of rank 0 overlap; each element "
-	                                                   "must be in exactly one shard"},
+         "tensor 'w': the shards of ranks 0 and 1 overlap (shape [4,6] at offset [3,0], and shape [4,6] at offset "
+         "[0,0]); fix the sharding, so that only one rank sends each element"},
+	{1, 2, {{0, {0, 0}, {8, 6}}, {0, {1, 1}, {1, 1}}}, "tensor 'w': the shards of rank 0 overlap; check their "
+	                                                   "offsets and sizes, so that each element is sent only once"},
 };
 
 START_TEST(accepts_tilings_and_names_overlaps_and_gaps)
@@ -605,8 +616,8 @@ START_TEST(a_scalar_has_one_owner)
 	ck_assert_int_eq(manifest_tiling_check((const struct manifest *const *)ranks, 1, NULL), 0);
 	ck_assert_int_eq(manifest_tiling_check((const struct manifest *const *)ranks, 2, &reason), STATUS_EMANIFEST);
 	ck_assert_str_eq(reason.text,
-	                 "tensor 'scale': ranks 0 and 1 overlap: [] at [], and [] at []; each element must "
-	                 "have one owner");
+	                 "tensor 'scale': the shards of ranks 0 and 1 overlap (shape [] at offset [], and shape "
+	                 "[] at offset []); fix the sharding, so that only one rank sends each element");
 	manifest_destroy(ranks[0]);
 	manifest_destroy(ranks[1]);
 }

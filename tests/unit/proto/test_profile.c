@@ -275,11 +275,13 @@ START_TEST(compares_names_schedules_order_and_count)
 	ck_assert_int_eq(profile_compare(here, 2, here, 2, NULL), 0);
 	ck_assert_int_eq(profile_compare(here, 0, here, 0, NULL), 0);
 	ck_assert_int_eq(profile_compare(here, 2, model, 2, &reason), STATUS_EPROFILE);
-	ck_assert_str_eq(reason.text, "profile 'b' has the schedule yolo:decay=0.5 here, yolo:decay=0.25 in the stored run");
+	ck_assert_str_eq(reason.text, "the EMA 'b' has the schedule yolo:decay=0.5 in this job, but "
+	                              "yolo:decay=0.25 in the stored run");
 	ck_assert_int_eq(profile_compare(here, 2, swapped, 2, &reason), STATUS_EPROFILE);
-	ck_assert_str_eq(reason.text, "the profile is called 'a' here, 'b' in the stored run");
+	ck_assert_str_eq(reason.text, "the EMA's profile name has changed: it is 'a' in this job, but 'b' in the "
+	                              "stored run");
 	ck_assert_int_eq(profile_compare(here, 2, here, 1, &reason), STATUS_EPROFILE);
-	ck_assert_str_eq(reason.text, "there are 2 profiles here, 1 in the stored run");
+	ck_assert_str_eq(reason.text, "this job has 2 profiles (EMAs), but the stored run has 1");
 	model[1] = here[1];
 	model[1].schedule.form = model[1].schedule.form == FORM_LERP ? FORM_SUB : FORM_LERP;
 	ck_assert_int_eq(profile_compare(here, 2, model, 2, NULL), STATUS_EPROFILE);
@@ -316,14 +318,17 @@ START_TEST(compares_the_common_keys_and_the_rules)
 		ck_assert_int_eq(profile_compare(&model, 1, &model, 1, NULL), 0);
 		ck_assert_int_eq(profile_compare(&here, 1, &model, 1, &reason), STATUS_EPROFILE);
 	}
-	ck_assert_str_eq(reason.text, "profile 'a' has 0 rules here, 1 in the stored run");
+	ck_assert_str_eq(reason.text, "the EMA 'a' treats tensors differently than before: it has 0 rules (such "
+	                              "as copy=PATTERN) in this job, but 1 in the stored run");
 	here = profile_of("a=yolo;copy=x;average@0.5=y");
 	model = profile_of("a=yolo;copy=x;average@0.25=y");
 	ck_assert_int_eq(profile_compare(&here, 1, &model, 1, &reason), STATUS_EPROFILE);
-	ck_assert_str_eq(reason.text, "profile 'a': rule 2 is average@0.5=y here, average@0.25=y in the stored run");
+	ck_assert_str_eq(reason.text, "the EMA 'a' treats tensors differently than before: rule 2 is "
+	                              "average@0.5=y in this job, but average@0.25=y in the stored run");
 	model = profile_of("a=yolo;freeze=x;average@0.5=y");
 	ck_assert_int_eq(profile_compare(&here, 1, &model, 1, &reason), STATUS_EPROFILE);
-	ck_assert_str_eq(reason.text, "profile 'a': rule 1 is copy=x here, freeze=x in the stored run");
+	ck_assert_str_eq(reason.text, "the EMA 'a' treats tensors differently than before: rule 1 is copy=x in "
+	                              "this job, but freeze=x in the stored run");
 }
 END_TEST
 

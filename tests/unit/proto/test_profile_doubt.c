@@ -15,7 +15,7 @@ static const struct {
 	{ "ema=yolo;freeze=head.*;copy=*;drop=fc.*", "rule 3 (fc.*) is never used, because rule 2 (*)" },
 	{ "ema=yolo;average@0.9=*.bias;average@0.99=*.bias", "rule 2 (*.bias) is never used" },
 	{ "ema=yolo;average=*;copy=*", "integer" },
-	{ "ema=yolo:decay=0.0001", "ema: decay=0.0001 keeps only that share of the EMA" },
+	{ "ema=yolo:decay=0.0001", "ema: decay=0.0001 is so low that the EMA is almost the raw weights" },
 	{ "ema=yolo:decay=0.0001", "write decay=0.9999" },
 	{ "ema=yolo:tau=2.000", "ema: the '.' in 2.000 was read as a decimal point; if it is a thousands" },
 	{ "ema=yolo:decay=0.999, tau=16.500;copy=*.bias", "the '.' in 16.500 was read as a decimal point; if it is a" },

@@ -128,7 +128,7 @@ START_TEST(the_keys_of_all_schedules_stand_behind_their_own)
 	assert_refused("swa:precision=auto", "precision 'auto' is unknown; known: f32, f64, model", true);
 	assert_refused("swa:precision=float64", "unknown; known: f32, f64", false);
 	assert_refused("swa:cadense=2", "did you mean 'cadence'?", false);
-	assert_refused("swa:begin=1,begin=1", "key 'begin' of schedule 'swa' is given twice", true);
+	assert_refused("swa:begin=1,begin=1", "key 'begin' of schedule 'swa' is given twice: remove one", true);
 	assert_refused("paddle:mode=treshold",
 	               "mode 'treshold' is unknown; did you mean 'threshold'? known: threshold, exponential", true);
 	assert_refused("paddle:mode=1", "mode '1' is unknown", false);
@@ -258,9 +258,10 @@ START_TEST(malformed_specifications_are_refused)
 	assert_refused("yolo:tau", "key 'tau' of schedule 'yolo' has no value; write tau=VALUE", true);
 	assert_refused("yolo:tau=", "has no value", false);
 	assert_refused("yolo:form", "key 'form' of schedule 'yolo' has no value", false);
-	assert_refused("yolo:tau=5,tau=5", "key 'tau' of schedule 'yolo' is given twice", true);
-	assert_refused("timm:after=5,update_after_step=5", "key 'after' of schedule 'timm' is given twice", true);
-	assert_refused("yolo:form=sub,form=sub", "key 'form' of schedule 'yolo' is given twice", true);
+	assert_refused("yolo:tau=5,tau=5", "key 'tau' of schedule 'yolo' is given twice: remove one", true);
+	assert_refused("timm:after=5,update_after_step=5", "key 'after' of schedule 'timm' is given twice: remove "
+	                                                   "one", true);
+	assert_refused("yolo:form=sub,form=sub", "key 'form' of schedule 'yolo' is given twice: remove one", true);
 	assert_refused("power:std=.1,gamma=5", "schedule 'power' takes either std or gamma, not both", true);
 	assert_refused("power:gamma=5,std=.1", "takes either std or gamma, not both", false);
 	assert_refused("torchtitan:decay=.5,start=3,fraction=.1", "takes either fraction or decay, not both", false);

@@ -64,7 +64,7 @@ END_TEST
 static const struct {
 	const char *specification, *part;
 } UNSCALED[] = {
-	{"tf:num_updates=1", "schedule 'tf' cannot be scaled: its warm-up has a fixed length in "
+	{"tf:num_updates=1", "schedule 'tf' cannot be scaled to another batch size: its warm-up has a fixed length in "
 			     "updates; it can be scaled with num_updates=0"},
 	{"torch-ema", "it can be scaled with use_num_updates=0"},
 	{"diffusers", "it can be scaled with warmup=1"},

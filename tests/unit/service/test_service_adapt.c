@@ -140,7 +140,8 @@ START_TEST(what_both_have_goes_on_and_what_is_new_starts)
 	ck_assert_uint_eq(answer->reply.last_step, 11);
 	ck_assert_uint_eq(answer->reply.updates, 1);
 	says(answer->report, "ema: 3 averaged");
-	says(answer->report, "since the last registration: 1 new ('u'), 1 removed ('n'), 1 with a different shape ('v')");
+	says(answer->report, "since the trainer last started: 1 new ('u'), 1 removed ('n'), 1 with a different "
+	                     "shape ('v')");
 	fake_trainer_registered(&new[0], host.request_count);
 	fake_trainer_attached(&new[0], fake_trainer_attach(&new[0]));
 	/* Until the first update readers see the old average. */
@@ -208,7 +209,8 @@ START_TEST(a_probable_mistake_is_warned_of_until_it_is_none)
 	new[0].guards = "loss_max=10,loss_max=200";
 	request = fake_trainer_register(&new[0]);
 	ck_assert(text_equal(fake_host_expect(&host, request, 0)->reply.warning,
-	                     "the guard loss_max has several values, and only the last one is used"));
+	                     "the guard loss_max has several values, and only the last one is used: remove the "
+	                     "others"));
 	fake_trainer_registered(&new[0], request);
 	new[0].guards = NULL;
 	request = fake_trainer_register(&new[0]);
@@ -241,7 +243,7 @@ START_TEST(weights_of_another_type_go_on)
 	new[0].profiles[0] = change->profile;
 	answer = fake_host_expect(&host, fake_trainer_register(&new[0]), 0);
 	if (change->dtype != DTYPE_F32)
-		says(answer->report, "since the last registration: 1 with a different dtype ('w')");
+		says(answer->report, "since the trainer last started: 1 with a different dtype ('w')");
 	fake_trainer_registered(&new[0], host.request_count);
 	fake_trainer_attached(&new[0], fake_trainer_attach(&new[0]));
 	push(&new[0], 12, 4, "applied");
@@ -566,7 +568,7 @@ START_TEST(without_the_word_other_tensors_are_refused)
 	new[0].resume = NULL;
 	answer = fake_host_expect(&host, fake_trainer_register(&new[0]), STATUS_EMANIFEST);
 	says(answer->error, "1 new ('u'), 1 removed ('n'), 1 with a different shape ('v'), 1 with a different dtype ('w')");
-	says(answer->error, "resume=adapt resumes the tensors that both have");
+	says(answer->error, "resume=adapt resumes the tensors that the model and the stored run share");
 	push(&old, 12, 0, "applied");
 }
 END_TEST

@@ -253,7 +253,7 @@ START_TEST(the_log_tells_of_skipped_files_when_the_next_one_is_written)
 	push_until(1, 20);
 	host.event[0] = '\0';
 	fake_host_write(&host);
-	ck_assert_ptr_nonnull(strstr(host.event, "6 snapshots were skipped"));
+	ck_assert_ptr_nonnull(strstr(host.event, "6 snapshots (saved EMAs) were skipped"));
 	host.event[0] = '\0';
 	fake_host_write(&host);
 	ck_assert_str_eq(host.event, "");
@@ -267,7 +267,8 @@ START_TEST(a_file_that_cannot_be_written_is_given_up_and_told)
 	push_until(1, 4);
 	host.file_status = -ENOSPC;
 	fake_host_write(&host);
-	ck_assert_ptr_nonnull(strstr(host.event, "run42/net/short: the snapshot of step 4 was not written: writing 'it'"));
+	ck_assert_ptr_nonnull(strstr(host.event, "run42/net/short: the snapshot of step 4 was not written, so "
+	                                         "post-hoc EMA cannot use that step: writing 'it'"));
 	ck_assert_uint_eq(counters()->snapshots_failed, 1);
 	expect_shown("short", 0, "step 4: writing 'it'");
 	expect_shown("long", 0, NULL);

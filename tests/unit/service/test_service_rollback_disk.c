@@ -286,8 +286,8 @@ START_TEST(checkpoints_of_an_average_before_are_not_gone_back_to)
 	host.holds_files = true;
 	push(10, 10);
 	push(11, 10);
-	says(fake_host_expect(&host, rollback(5), STATUS_ENOVERSION)->error, "the oldest in memory (of 3 copies) is "
-	                                                                     "step 10; in memory: 10 11");
+	says(fake_host_expect(&host, rollback(5), STATUS_ENOVERSION)->error,
+	     "the oldest of its 3 EMA copies in memory is step 10; in memory: 10 11");
 	ck_assert_uint_eq(seek_count, 0);
 }
 END_TEST

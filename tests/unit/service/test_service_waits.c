@@ -134,7 +134,7 @@ START_TEST(a_flush_waits_until_all_is_decided)
 	number = fake_trainer_flush(&trainer, 5000);
 	fake_host_wait(&host, 5000);
 	ck_assert_str_eq(fake_host_expect(&host, number, STATUS_ETIMEOUT)->error,
-	                 "timed out with 1 push of rank 0 of 'net' still queued; the EMA is at step 10. The daemon "
+	                 "timed out with 1 update of rank 0 of 'net' still queued; the EMA is at step 10. The daemon "
 	                 "has not averaged those weights yet: use a longer timeout");
 }
 END_TEST

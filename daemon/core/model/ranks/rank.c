@@ -55,12 +55,13 @@ int rank_holds(const struct rank_record *record, uint64_t client, uint64_t epoch
 		return 0;
 	if (record->epoch == 0)
 		return reason_set(reason, STATUS_ENOMODEL,
-		                  "this rank is not registered with the model's current run: register it again, by "
-		                  "recreating the EMA or restarting the job");
+		                  "this rank can no longer update the EMA, because it is not registered with the "
+		                  "model's current run: recreate the EMA, or restart the job");
 	if (!rank_is_held(record))
 		return reason_set(reason, STATUS_EFENCED,
-		                  "a newer trainer is taking over this rank from this trainer (registration "
-		                  "%" PRIu64 "); to undo that, stop the newer job and restart this job",
+		                  "this trainer (registration %" PRIu64 ") can no longer update the EMA, because a "
+		                  "newer trainer is taking over its name and rank; to undo that, stop the newer job "
+		                  "and restart this job",
 		                  epoch);
 	return reason_set(reason, STATUS_EFENCED,
 	                  "this trainer (registration %" PRIu64 ") was replaced by another trainer (registration "

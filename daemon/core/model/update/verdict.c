@@ -127,7 +127,9 @@ static enum verdict nonfinite_judge(struct model *model, struct reason *reason)
 	finding_format(model, &finding, text, sizeof text);
 	switch (model->facts.guards.nonfinite) {
 	case NONFINITE_APPLY:
-		reason_set(reason, STATUS_EREFUSED, "step %" PRIu64 " was applied because of nonfinite=apply: %s", step,
+		reason_set(reason, STATUS_EREFUSED,
+		           "step %" PRIu64 " was applied because of nonfinite=apply: %s; the EMA may now contain "
+		           "such values too", step,
 		           text);
 		return VERDICT_PASS;
 	case NONFINITE_SKIP_TENSOR:
@@ -195,7 +197,7 @@ enum verdict verdict_confirm(const struct model *model, enum outcome *ret_outcom
 				continue;
 			reason_set(reason, STATUS_EREFUSED,
 			           "step %" PRIu64 " was refused: the EMA of tensor '%.150s' overflows float32; the "
-			           "EMA is unchanged",
+			           "EMA is unchanged. Check whether training has diverged",
 			           model->update.next.step, model->manifest->tensors[t].name);
 			*ret_outcome = OUTCOME_NONFINITE;
 			return VERDICT_REFUSE;

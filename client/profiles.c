@@ -41,7 +41,7 @@ static int profiles_set(struct emad_client *client, const char *model, const cha
 		return code;
 	if (profile_count < 1 || profile_count > PROFILE_COUNT_MAX || !profiles)
 		return reason_set(reason, STATUS_EARGUMENT,
-				  "got %u EMA definitions (profiles), but only 1 to %d can be set at once",
+				  "cannot set %u EMAs (profiles) at once: pass 1 to %d",
 		                  profiles ? profile_count : 0, PROFILE_COUNT_MAX);
 	request.profiles.count = profile_count;
 	for (uint32_t i = 0; i < profile_count; i++) {

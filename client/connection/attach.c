@@ -26,8 +26,8 @@ static int attach_errno(const char *path, int error, struct reason *reason)
 	case EACCES:
 	case EPERM:
 		return reason_set(reason, -EACCES,
-		                  "uid %u may not connect to %s: join the socket's group, or set EMAD_SOCKET to a per-user "
-		                  "daemon",
+		                  "uid %u may not connect to %s: join the socket's group ('emactl doctor' shows "
+		                  "how), or set EMAD_SOCKET to a daemon of your own",
 		                  (unsigned)geteuid(), path);
 	case ENOENT:
 	case ECONNREFUSED:
@@ -187,9 +187,9 @@ static int attach_receive(int connection, int64_t deadline_ms, struct attach_ans
 			return attach_gone(0, reason);
 		if (header.msg_flags & MSG_CTRUNC)
 			return reason_set(reason, -EMFILE,
-			                  "the daemon's file descriptor could not be received: raise the limit of "
-			                  "open files (ulimit -n), or close the EMA versions that you opened with "
-			                  "view()");
+			                  "this process has too many open files to access the daemon's shared "
+			                  "memory: raise the limit of open files (ulimit -n), or close the EMA "
+			                  "versions that you opened with view()");
 		return reason_set(reason, STATUS_EPROTOCOL,
 		                  "the daemon's answer is longer than %d bytes. Check the installation with 'emactl "
 		                  "doctor'",

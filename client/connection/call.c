@@ -83,13 +83,13 @@ static int call_limits_check(const struct emad_client *client, size_t header_byt
 	if (header_bytes > header_bytes_max)
 		return reason_set(reason, STATUS_ELIMIT,
 		                  "the request's header has %zu bytes, but the daemon reads at most %" PRIu64 ": "
-		                  "shorten the attributes, or the EMA definitions (profiles), that you pass",
+		                  "pass shorter attributes or fewer EMA schedules",
 		                  header_bytes, header_bytes_max);
 	if (body_bytes > body_bytes_max)
 		return reason_set(reason, STATUS_ELIMIT,
-		                  "too much data for one request to the daemon: the request's body has %zu bytes, "
-		                  "the daemon reads at most %" PRIu64 ": raise the daemon's limit, or register fewer "
-		                  "tensors",
+		                  "too much data for one request to the daemon. The request's body has %zu bytes, "
+		                  "the daemon reads at most %" PRIu64 ": raise body-max in emad.conf, or average "
+		                  "fewer tensors",
 		                  body_bytes, body_bytes_max);
 	return 0;
 }

@@ -44,8 +44,10 @@ static int file_read(const char *variable, const char *path, char **ret_text, st
 	}
 	free(text);
 	if (!error && text)
-		return reason_set(reason, STATUS_EARGUMENT, "%s: %s has %zu bytes, and must have 1 to %d", variable, path, used,
-		                  FILE_BYTES_MAX - 1);
+		return reason_set(reason, STATUS_EARGUMENT,
+				  "%s: %s has %zu bytes, and must have 1 to %d. Check that the variable names the "
+				  "right file",
+				  variable, path, used, FILE_BYTES_MAX - 1);
 	return reason_set(reason, error ? -error : -ENOMEM, "%s: cannot read %s: %s", variable, path,
 	                  strerrordesc_np(error ? error : ENOMEM));
 }
@@ -76,8 +78,8 @@ static int token_take(const char *option, char **ret_token, struct reason *reaso
 	if (strpbrk(token, " \t")) {
 		free(text);
 		return reason_set(reason, STATUS_EARGUMENT,
-		                  "EMAD_TOKEN_FILE: its first line contains spaces: the file must hold only the "
-		                  "token, without the other words of its line in the daemon's token file");
+		                  "the first line of the file in EMAD_TOKEN_FILE contains spaces: put only the token "
+		                  "itself on that line");
 	}
 	memmove(text, token, strlen(token) + 1);
 	*ret_token = text;

@@ -101,8 +101,9 @@ static int private_directory_open(const char *path, int *ret_fd, struct reason *
 	if (fd < 0 || fstat(fd, &facts) != 0 || facts.st_uid != geteuid() || (facts.st_mode & 022)) {
 		if (fd >= 0)
 			close(fd);
-		return reason_set(reason, -EACCES, "%s is not a directory that only you can write to: remove it, or set EMAD_SOCKET to "
-		                  "a daemon",
+		return reason_set(reason, -EACCES,
+				  "cannot start your daemon safely, because %s is not a directory that only you can "
+				  "write to: remove it, or set EMAD_SOCKET to a daemon",
 		                  path);
 	}
 	*ret_fd = fd;
@@ -269,7 +270,10 @@ static int daemon_spawn(const struct own_daemon *own, const char *log, int *ret_
 	settings_find(settings);
 	neighbours_prune(own->runtime_dir);
 	if (pipe2(life, O_CLOEXEC) != 0)
-		return reason_set(reason, -errno, "cannot create a pipe to start the daemon: %s", strerrordesc_np(errno));
+		return reason_set(reason, -errno,
+				  "cannot create a pipe to start the daemon: %s. Check the limit of open files "
+				  "(ulimit -n)",
+				  strerrordesc_np(errno));
 	/* A daemon that was killed has left its socket behind. */
 	(void)unlink(own->socket_path);
 	page = page_listen(own);
@@ -328,8 +332,9 @@ static int tell_end(const char *log, struct reason *reason)
 	if (file)
 		fclose(file);
 	last[strcspn(last, "\n")] = '\0';
-	return reason_set(reason, STATUS_EAWAY, "the daemon that was started for you has exited: %s (EMAD_STATE_DIR selects another "
-	                  "state directory; its log is %s)",
+	return reason_set(reason, STATUS_EAWAY,
+			  "the daemon that was started for you has exited: %s. See its log, %s. If the state "
+			  "directory is the cause, set EMAD_STATE_DIR to another one",
 	                  last + (strncmp(last, "emad: ", 6) == 0 ? 6 : 0), log);
 }
 

@@ -74,8 +74,9 @@ static int link_away(const struct link *link, struct reason *reason)
 		                                         : "set EMAD_SOCKET to a per-user daemon");
 	if (link->options.is_found)
 		return reason_set(reason, STATUS_EAWAY,
-		                  "no daemon answers at %s: 'emactl start' starts the per-user daemon with its saved EMAs; or "
-		                  "set EMAD_SOCKET to another", link->address.url);
+		                  "no daemon answers at %s: 'emactl start' starts your own, with your saved EMAs. To "
+		                  "use another daemon, set EMAD_SOCKET",
+		                  link->address.url);
 	return reason_set(reason, STATUS_EAWAY,
 	                  "no daemon answers at %s: start one with 'emad --runtime-dir %.*s' or 'systemctl start emad', "
 	                  "or set EMAD_SOCKET",

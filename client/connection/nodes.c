@@ -35,12 +35,12 @@ int nodes_refuse(const struct emad_client *client, struct reason *reason)
 	if (client->directory)
 		return reason_set(
 			reason, STATUS_EARGUMENT,
-			"this operation needs a daemon: only export, scores, posthoc and tune can read a state "
-			"directory");
+			"this operation needs a daemon, but was given a state directory: pass the daemon's address "
+			"instead");
 	return reason_set(
 		reason, STATUS_EARGUMENT,
-		"this operation takes one daemon, not a list: run it once for each daemon. Only export, watch, get, "
-		"diff, scores and publish accept a list; posthoc and tune take --from");
+		"this operation takes one daemon, not a list: run it once for each daemon. For posthoc and tune, "
+		"pass --from with the parent of the nodes' state directories");
 }
 
 int node_failure(const struct emad_client *node, int code, const struct reason *cause, struct reason *reason)

@@ -262,7 +262,8 @@ static int tensor_begin(struct planner *planner, const struct piece *first, cons
 		overflows |= __builtin_mul_overflow(bytes, shape[d], &bytes);
 	if (overflows || bytes > INT64_MAX / 2 - join->data_bytes)
 		return reason_set(reason, STATUS_ELIMIT,
-				  "the model is too large: its size in bytes overflows at tensor '%.*s'",
+				  "the model is too large: its size in bytes overflows at tensor '%.*s'. A shard's "
+				  "file may be damaged: check it with 'emactl verify'",
 				  sentence_name_bytes(entry->name), entry->name);
 	name = strndup(entry->name, first->name_bytes);
 	if (!name)
@@ -306,7 +307,9 @@ static int tensor_add(struct planner *planner, const struct group *group, struct
 				  "assembled: include the daemons or state directories of all nodes",
 				  sentence_name_bytes(row->name), row->name);
 	if (code == -E2BIG)
-		code = reason_set(reason, STATUS_ELIMIT, "cannot join tensor '%.*s': too many of its shards overlap",
+		code = reason_set(reason, STATUS_ELIMIT,
+				  "cannot assemble the whole model from its shards: too many shards of tensor '%.*s' "
+				  "overlap",
 				  sentence_name_bytes(row->name), row->name);
 	if (code == 0)
 		code = boxes_add(planner, group, boxes, is_needed);

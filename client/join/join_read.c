@@ -149,8 +149,8 @@ int join_read(const struct join *join, uint64_t offset, void *bytes, size_t byte
 
 	if (offset > join->data_bytes || byte_count > join->data_bytes - offset)
 		return reason_set(reason, STATUS_EINTERNAL,
-				  "internal error: a read goes beyond the end of the model that was joined from "
-				  "shards");
+				  "internal error while assembling the model from its shards (a read past its end): "
+				  "please report this bug");
 	for (uint64_t i = tensor_find(join, offset); offset < end && code == 0; i++) {
 		const struct join_tensor *tensor = &join->tensors[i];
 

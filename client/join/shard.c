@@ -216,14 +216,13 @@ static void marks_warn(const struct shard *shards, uint32_t count, struct warnin
 	bool is_uneven = false;
 
 	if (first->node_count > 1 && !first->has_launch)
-		warnings_add(
-			warnings,
-			"cannot verify that all shards come from the same job, because an earlier release wrote them. "
-			"This matters only if two jobs have resumed the same checkpoint");
+		warnings_add(warnings,
+			     "cannot verify that all shards come from the same job, because an older emad wrote them. "
+			     "This matters only if two jobs have resumed the same checkpoint");
 	if (first->node > 0)
 		warnings_add(warnings,
-			     "node 0 is missing, so its shard and the model's buffers are read from its replica, "
-			     "node %" PRIu32,
+			     "node 0 is missing, so its part of the EMA is read from its replica, node %" PRIu32 ". "
+			     "Buffers such as BatchNorm statistics may differ from node 0's",
 			     first->node);
 	for (uint32_t i = 1; i < count; i++) {
 		is_uneven |= shards[i].mark.partial_step != first->partial_step;
@@ -233,8 +232,7 @@ static void marks_warn(const struct shard *shards, uint32_t count, struct warnin
 	if (is_uneven)
 		warnings_add(warnings,
 			     "node %" PRIu32 " has skipped tensors with NaN or infinite values at step %" PRIu64 ", "
-			     "and other nodes have averaged their shards of that step, so the shards of this EMA "
-			     "cover slightly different steps",
+			     "but other nodes have averaged that step. Evaluate this EMA before you rely on it",
 			     latest->node, latest->partial_step);
 }
 

@@ -37,7 +37,8 @@ int emad_enclose(struct emad_trainer *trainer, const struct emad_enclosure *encl
 	int code = trainer_check(trainer, &reason);
 
 	if (code == 0 && enclosure && enclosure->metadata && strlen(enclosure->metadata) > METADATA_BYTES_MAX)
-		code = reason_set(&reason, STATUS_ELIMIT, "the metadata have %zu bytes, the limit is %d",
+		code = reason_set(&reason, STATUS_ELIMIT,
+				  "the update's metadata are too large: %zu bytes, the limit is %d",
 		                  strlen(enclosure->metadata), METADATA_BYTES_MAX);
 	if (code == 0 && enclosure)
 		code = enclosure_create(enclosure, &next);

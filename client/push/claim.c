@@ -143,8 +143,8 @@ static int claim_register(struct registration *registration, int64_t deadline_ms
 	registration->mismatch = code && reason ? mismatch_of(&answer.reply, reason->text) : NULL;
 	if (code == 0 && !(answer.reply.present & REPLY_HAS(epoch)))
 		code = reason_set(reason, STATUS_EPROTOCOL,
-		                  "invalid reply from the daemon: it did not number this trainer's registration. "
-		                  "Check the installation with 'emactl doctor'");
+		                  "invalid reply from the daemon: it gave this trainer no id. Check the installation "
+		                  "with 'emactl doctor'");
 	if (code == 0)
 		registered(registration, &answer.reply);
 	client_answer_finish(&answer);

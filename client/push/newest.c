@@ -192,8 +192,8 @@ static void loss_note(struct emad_trainer *trainer, uint64_t accepted_step)
 		if (newest->earlier_gap > 0 && newest->earlier_step > registration->last_step)
 			info_forgotten(&trainer->info, (newest->earlier_step - registration->last_step) / newest->earlier_gap);
 		info_report(&trainer->info,
-		            "; the daemon lost the updates after step %" PRIu64 ", up to step %" PRIu64 "; the next "
-		            "update counts more to make up for them",
+		            "; the daemon lost the updates after step %" PRIu64 ", up to step %" PRIu64 ", so the "
+		            "next update gets more weight in the EMA",
 		            registration->last_step, newest->earlier_step);
 	}
 	newest->has_earlier = registration->resumed;
@@ -234,7 +234,8 @@ static int claim_compare(struct emad_trainer *trainer, struct reason *reason)
 		push->state = PUSH_FILLED;
 	else if (push->state == PUSH_FILLED)
 		return reason_set(reason, STATUS_EPROTOCOL,
-		                  "no buffer for sending the weights is free after the daemon's restart: try again");
+		                  "the daemon has restarted, and had no room for the last update: send the weights "
+		                  "again");
 	else
 		drop(trainer);
 	if (is_new) {

@@ -98,7 +98,8 @@ static int stage_take(struct emad_trainer *trainer, const struct emad_stages *gi
 	}
 	if ((code == 0 || code == STATUS_EBUSY) && !stages_are_of(stages, given->number))
 		return reason_set(reason, STATUS_EREVOKED,
-		                  "the daemon has restarted with new buffers for the weights: map them again");
+		                  "the daemon has restarted, so the shared memory for sending weights is no longer "
+		                  "valid: call emad_stages_map() again");
 	if (code == 0)
 		*ret_stage = stage;
 	return code;
@@ -127,11 +128,13 @@ static int taken_check(struct emad_trainer *trainer, const struct emad_stages *g
 		return reason_set(reason, STATUS_EARGUMENT, "stages is NULL");
 	if (!given->memory || stage >= given->count || given->stage_bytes != trainer->fill.stage_bytes)
 		return reason_set(reason, STATUS_EARGUMENT,
-		                  "cannot send the weights: buffer %u does not belong to this trainer", stage);
+		                  "cannot send the weights: buffer %u does not belong to this trainer. Use one that "
+		                  "emad_stage_take() returned",
+		                  stage);
 	if (!stages_took(&trainer->registration.stages, given->number, stage))
 		return reason_set(reason, STATUS_EARGUMENT,
-		                  "cannot send the weights: buffer %u was not taken by this trainer; take it before "
-		                  "writing to it",
+		                  "cannot send the weights: buffer %u is not reserved. Call emad_stage_take() to "
+		                  "reserve a buffer before you write weights into it",
 		                  stage);
 	return 0;
 }

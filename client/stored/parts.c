@@ -125,7 +125,7 @@ int parts_add(struct parts *parts, const char *path, struct reason *reason)
 	int code;
 
 	if (parts->count == PART_COUNT_MAX)
-		return reason_set(reason, STATUS_ELIMIT, "there are more than %d files, which is the limit: omit some",
+		return reason_set(reason, STATUS_ELIMIT, "cannot average more than %d files at once: omit some",
 		                  PART_COUNT_MAX);
 	if (parts->count == parts->capacity) {
 		const uint32_t capacity = parts->capacity ? 2 * parts->capacity : 16;

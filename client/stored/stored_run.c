@@ -145,7 +145,8 @@ int stored_run_open(struct stored_run *run, const char *directory, const char *m
 		return reason_set(
 			reason, STATUS_ENOMODEL,
 			"%s has no checkpoint of '%s': name a state directory, or the parent of the nodes' state "
-			"directories. A running job has none before its first checkpoint-interval has passed",
+			"directories. If the job has just started, wait for its first checkpoint (ten minutes by "
+			"default)",
 			input_file_name(directory), model);
 	qsort(run->nodes, run->node_count, sizeof(*run->nodes), node_compare);
 	for (struct stored_node *node = run->nodes; node < run->nodes + run->node_count; node++) {
@@ -203,7 +204,7 @@ int stored_run_refuse(const struct stored_run *run, const char *cause, struct re
 					  directory, cause, input_file_name(node->path),
 					  input_file_name(run->nodes->path));
 	return reason_set(reason, STATUS_EMANIFEST,
-			  "%s: %s. Name the parent of all nodes' state directories, including those of nodes that have "
-			  "left the run",
+			  "%s: %s. Pass the directory that holds all nodes' state directories, including those of "
+			  "nodes that have left the run",
 			  directory, cause);
 }

@@ -286,11 +286,11 @@ static int snapshots_collect(struct collector *collector, struct reason *reason)
 	if (collector->left_out_count > 0 && (parts->count == before || !stored_run_has_nodes(run)))
 		return stored_run_refuse(run, collector->left_out_cause.text, reason);
 	if (collector->left_out_count > 0)
-		warnings_add(
-			&parts->warnings,
-			"the snapshots of %" PRIu64 " steps are ignored, because not all nodes have them: %s. Either "
-			"that node has skipped them, or it has left the run and its directory is not in %s",
-			collector->left_out_count, collector->left_out_cause.text, input_file_name(run->directory));
+		warnings_add(&parts->warnings,
+			     "the snapshots of %" PRIu64 " steps are ignored, because not all nodes have them: %s. If "
+			     "that node's state directory is elsewhere, copy it into %s",
+			     collector->left_out_count, collector->left_out_cause.text,
+			     input_file_name(run->directory));
 	return parts->count > before ? newest_warn(parts, reason) : 0;
 }
 

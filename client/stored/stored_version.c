@@ -229,14 +229,11 @@ static void run_warn(const struct stored_run *run, struct warnings *warnings)
 		if (node->role == ROLE_CURRENT)
 			is_closed &= node->head->manifest->is_closed;
 		if (node->damage && !node->head)
-			warnings_add(warnings, "ignoring a directory whose run cannot be identified: %s",
-				     node->damage_reason.text);
+			warnings_add(warnings, "ignoring a damaged state directory: %s", node->damage_reason.text);
 	}
 	if (!is_closed)
-		warnings_add(
-			warnings,
-			"the run is still open: its job is running or was interrupted, and may have trained past this "
-			"checkpoint");
+		warnings_add(warnings,
+			     "this checkpoint may not be the final EMA: its job is still running, or was interrupted");
 }
 
 /* ---- versions that are kept for their scores --------------------------------------------------------------------- */

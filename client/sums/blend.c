@@ -368,7 +368,8 @@ static int chunk_blame(struct blender *blender, const struct run *run, uint64_t 
 	}
 	at = nonfinite_find(run->to, blender->result, count);
 	name = run_name(blender, run, begin + (at < count ? at : 0));
-	return reason_set(reason, STATUS_ELIMIT, "a sum in tensor '%.*s' is too large for %s: choose a wider dtype",
+	return reason_set(reason, STATUS_ELIMIT,
+			  "an averaged value in tensor '%.*s' is too large for %s: choose a wider dtype",
 	                  sentence_name_bytes(name), name, dtype_name(run->to));
 }
 

@@ -238,7 +238,9 @@ static int shape_read(const struct emad_merge_options *options, enum merge_shape
 	if (merge_shape_parse(shape, ret_shape))
 		return 0;
 	return reason_set(reason, STATUS_EARGUMENT,
-			  "the weighting shape '%.40s' is not one of linear, minus-sqrt, uniform", shape);
+			  "'%.40s' is not a known way to weight the checkpoints: the shape must be one of linear, "
+			  "minus-sqrt, uniform",
+			  shape);
 }
 
 static int options_check(const char *const *paths, size_t path_count, const struct emad_merge_options *options,

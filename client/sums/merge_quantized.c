@@ -55,7 +55,8 @@ static int tensor_compare(struct opened *newest, const struct safetensors_entry 
 		if (!code && memcmp(ours, theirs, count) != 0)
 			code = reason_set(
 				reason, STATUS_EMANIFEST,
-				"%s: tensor '%.*s' is quantized, so it cannot be averaged: merge first, then quantize",
+				"%s: tensor '%.*s' is quantized, so it cannot be averaged: merge the unquantized "
+				"checkpoints, then quantize the result",
 				input_file_name(other->file.path), sentence_name_bytes(entry->name), entry->name);
 	}
 	return code;

@@ -114,8 +114,8 @@ static int parts_collect(struct parts *parts, const char *const *paths, size_t p
 		code = part_check(part, parts->items[0].model, &part->exponent, reason);
 		if (code == 0 && part->is_shard && part->shards.count == 0)
 			code = reason_set(reason, STATUS_EMANIFEST,
-			                  "%s has only one node's shard of the model: pass the model's name, and "
-			                  "--from with the parent of all nodes' state directories",
+			                  "%s has only one node's shard of the model. Instead of files, pass the "
+			                  "model's name and --from DIR, where DIR holds all nodes' state directories",
 			                  input_file_name(part->path));
 	}
 	if (code)

@@ -81,7 +81,8 @@ static int point_check(const struct posthoc_point *point, const char *what, stru
 				  "%s has the exponent %g in its 'power' schedule; the exponent must be from 0 to %d",
 				  what, point->exponent, POSTHOC_EXPONENT_MAX);
 	if (point->step == 0)
-		return reason_set(reason, STATUS_EARGUMENT, "%s is from step 0, before any update; steps begin at 1",
+		return reason_set(reason, STATUS_EARGUMENT,
+				  "%s is from step 0, before any update; post-hoc EMA needs step 1 or later",
 		                  what);
 	return 0;
 }
@@ -141,7 +142,8 @@ static int pieces_make(struct system *system, const struct posthoc_point *snapsh
 			continue;
 		if (pieces[before - 1].end == pieces[i].end)
 			return reason_set(reason, STATUS_EARGUMENT,
-			                  "snapshots %u and %u both have exponent %g and step %" PRIu64 ": omit one",
+			                  "snapshots %u and %u both have exponent %g and step %" PRIu64 ", so they "
+			                  "are duplicates: omit one",
 			                  pieces[before - 1].snapshot + 1, pieces[i].snapshot + 1,
 			                  (double)pieces[i].exponent, pieces[i].end);
 		pieces[i].begin = pieces[before - 1].end;

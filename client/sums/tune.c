@@ -81,8 +81,8 @@ static int search_init(struct tune_search *search, const struct emad_tune_option
 		                  search->budget);
 	if (!(search->std_min >= POSTHOC_STD_MIN && search->std_min < search->std_max && search->std_max <= POSTHOC_STD_MAX))
 		return reason_set(reason, STATUS_EARGUMENT,
-				  "the range of EMA lengths (std) is %g to %g; it must be increasing, and within %g "
-				  "and 0.2886",
+				  "the range of EMA lengths (std) is %g to %g; give the smaller one first, and keep "
+				  "both between %g and 0.2886",
 		                  search->std_min, search->std_max, POSTHOC_STD_MIN);
 	return 0;
 }
@@ -349,10 +349,11 @@ static void warnings_write(struct emad_tune *tune, const struct emad_trial *best
 	if (worst->error > POSTHOC_ERROR_NOTED)
 		reason_set(
 			&tune->snapshot_warning, 0,
-			"%zu snapshots are too few to reconstruct the EMA of length std=%g well (error %.1f %%). "
-			"That length is %s in this search, and an EMA trained with it may score differently. Take "
-			"snapshots more often in the next run",
-			tune->step_count, worst->std, 100 * worst->error, worst == best ? "the best" : "next to the best");
+			"the search result may be inaccurate: %zu snapshots are too few to reconstruct the EMA of "
+			"length std=%g (error %.1f %%), which is %s. Take snapshots more often in the next run, with "
+			"a smaller posthoc= interval",
+			tune->step_count, worst->std, 100 * worst->error,
+			worst == best ? "the best length found" : "next to the best length found");
 }
 
 const char *emad_tune_warning(struct emad_tune *tune)

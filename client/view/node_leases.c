@@ -181,7 +181,7 @@ static int steps_agree(struct agreement *agreement, int64_t deadline_ms, struct 
 		if (code == 0 && is_agreed(agreement)) {
 			warnings_add(warnings,
 				     "using step %" PRIu64 ", the newest that all nodes have: %s is at step "
-				     "%" PRIu64 ", and %s lags or has refused a step",
+				     "%" PRIu64 ", and %s is behind",
 				     spread.low, ahead, spread.high, behind);
 			return 0;
 		}
@@ -190,8 +190,8 @@ static int steps_agree(struct agreement *agreement, int64_t deadline_ms, struct 
 		if (code == 0 && wait_left_ms(deadline_ms) == 0)
 			code = reason_set(reason, STATUS_ETIMEOUT,
 					  "the daemons have no step in common: %s is at step %" PRIu64 ", and %s at "
-					  "step %" PRIu64 ". Use --from to look for an earlier one in their state "
-					  "directories",
+					  "step %" PRIu64 ". Try again, or read a saved step with 'emactl export "
+					  "--from DIR', where DIR holds all nodes' state directories",
 					  behind, spread.low, ahead, spread.high);
 		/*
 		 * Training may advance faster than these requests, so ask all daemons for a step that is still to come.
@@ -227,8 +227,8 @@ static int shards_check(const struct shard *shards, uint32_t count, struct reaso
 		if (shard->mark.is_unfinished || (!matches && is_resuming))
 			return reason_set(
 				reason, STATUS_EREVOKED,
-				"the run is being resharded, and %s does not have a current shard: try again after "
-				"the next update, with the daemons of the job's current nodes",
+				"the EMA is being resharded after a resume, and %s does not have its new shard: try "
+				"again after the next update, with the daemons of the job's current nodes",
 				shard->name);
 		if (!matches)
 			return shards_mismatch(shards, shard, reason);

@@ -35,7 +35,7 @@ int view_check(struct emad_view *view, struct reason *reason)
 		return 0;
 	return reason_set(reason, STATUS_EREVOKED,
 	                  "the daemon has reclaimed the memory of version %" PRIu64 " of model '%s' while you had it "
-	                  "open: discard what was read and open a newer version",
+	                  "open: the values that you read may be wrong. Discard them, and open the EMA again",
 	                  view->facts.version, view->model);
 }
 

@@ -69,7 +69,8 @@ def the_doctor_sees_what_is_wrong(host):
     report = json.loads(host.run("emactl", "--json", "doctor").stdout)
     assert report["healthy"] and len(report["checks"]) == 17, report
     texts = {check["name"]: check["text"] for check in report["checks"]}
-    assert texts["open files"].startswith("the daemon has ") and texts["state directory"].endswith("/var/lib/emad"), texts
+    assert texts["open files"].startswith(("files open in the daemon: ", "the daemon may run out of")), texts
+    assert texts["state directory"].endswith("/var/lib/emad"), texts
     done = host.run(
         "setpriv", "--reuid=stranger", "--regid=stranger", "--init-groups", "emactl", "--quiet", "doctor", check=False,
     )

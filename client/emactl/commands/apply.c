@@ -67,8 +67,10 @@ static int apply_run(struct emactl *emactl)
 		return code == -EEXIST ? EX_CANTCREAT : output_exit_status(code);
 	}
 	if (info.was_damaged)
-		output_note(emactl, "warning: the weights in %s were not those of version %" PRIu64 " and were replaced by a complete "
-		            "version", emactl->values[APPLY_TO], info.before);
+		output_note(emactl,
+			    "warning: the weights in %s were not those of version %" PRIu64 " any more, so they were "
+			    "rebuilt from the published files",
+			    emactl->values[APPLY_TO], info.before);
 	apply_report(emactl, &info, progress_elapsed_us(&copying.progress));
 	return 0;
 }

@@ -74,7 +74,8 @@ static void heading_common(struct table *table, const struct schedule *schedule)
 	}
 	if (schedule->cadence > 1) {
 		table_cell(table, TABLE_HEAD, "counts");
-		table_cell(table, TABLE_PLAIN, "once in every %" PRIu64 " calls; the others leave the EMA unchanged",
+		table_cell(table, TABLE_PLAIN,
+			   "the EMA is updated once in every %" PRIu64 " calls; the others leave it unchanged",
 			   schedule->cadence);
 	}
 	if (schedule->snapshot > 0) {
@@ -110,7 +111,8 @@ static int heading_print(const struct emactl *emactl, const struct profile *prof
 	if (schedule_start(schedule).action == ACTION_ZERO)
 		heading_row(table, "starts", "at zero");
 	else if (kind->starts_at_zero)
-		heading_row(table, "starts", "at zero, with bias correction: the decays below are those of the corrected EMA");
+		heading_row(table, "starts",
+			    "at zero, with bias correction as in Adam; the decays below include that correction");
 	table_cell(table, TABLE_HEAD, "buffers");
 	table_cell(table, TABLE_PLAIN, "floating point: %s; integer and bool entries: %s",
 		   explain_entry(schedule_entry_default(schedule, true, true)),
@@ -344,8 +346,8 @@ static int span_parse(const struct emactl *emactl, struct span *ret_span)
 	last = numbers[EXPLAIN_START] + (numbers[EXPLAIN_CALLS] - 1);
 	if (last > INT64_MAX || (numbers[EXPLAIN_STEP_DELTA] && last > INT64_MAX / numbers[EXPLAIN_STEP_DELTA]))
 		return output_error(emactl, EMAD_EARGUMENT,
-				    "call %" PRIu64 " with --step-delta %" PRIu64 " exceeds the largest possible "
-				    "step, %" PRId64 ": use smaller values",
+				    "the step of call %" PRIu64 " with --step-delta %" PRIu64 " exceeds the largest "
+				    "possible step, %" PRId64 ": lower --start, --calls or --step-delta",
 				    last, numbers[EXPLAIN_STEP_DELTA], INT64_MAX);
 	*ret_span = (struct span){
 		.start = numbers[EXPLAIN_START],

@@ -199,7 +199,9 @@ static void dropped_tell(const struct emactl *emactl, struct emad_client *client
 			first = json_string_value(json_object_get(row, "name"));
 	}
 	if (first)
-		output_note(emactl, "warning: the file will lack %zu entries of the model's state_dict, such as '%s': the profile '%s' drops them%s",
+		output_note(emactl,
+			    "warning: the file will lack %zu entries of the model's state_dict, such as '%s': the "
+			    "EMA's definition '%s' drops them%s",
 		            count, first, specification, drops_buffers ? ", because its schedule does not keep buffers" : "");
 	json_decref(shown);
 	emad_free(text);
@@ -253,7 +255,7 @@ static int whole_check(const struct emactl *emactl, struct emad_client *client, 
 static int profiles_error(const struct emactl *emactl, const char *first, const char *second)
 {
 	return output_error(emactl, EMAD_EARGUMENT,
-			    "two EMAs (profiles) were given, '%s' and '%s': export takes one",
+			    "two EMAs (profiles) were given, '%s' and '%s': export takes one, so run it once for each",
 			    first, second);
 }
 
@@ -275,7 +277,7 @@ static int stored_choose(const struct emactl *emactl, struct emad_client *client
 	if (score && strcmp(wanted->profile, version->profile) != 0)
 		output_note(emactl,
 		            "warning: the best %s was scored by the EMA named %s, but you are exporting the EMA "
-		            "named %s of that step. Name no profile to export the best one",
+		            "named %s of that step. To export the best one, give only the model's name",
 		            score, version->profile, wanted->profile);
 	return 0;
 }

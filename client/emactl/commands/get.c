@@ -311,7 +311,9 @@ static void npy_report(const struct getting *getting)
 	const char *path = emactl->values[GET_OUTPUT], *dtype = dtype_name(npy_dtype(entry->dtype));
 
 	if (npy_dtype(entry->dtype) != entry->dtype)
-		output_note(emactl, "NumPy has no %s: it was written as %s", dtype_name(entry->dtype), dtype);
+		output_note(emactl,
+			    "NumPy has no %s, so the tensor was written as %s",
+			    dtype_name(entry->dtype), dtype);
 	if (emactl->is_json && path) {
 		output_answer(emactl, answer_add(tensor_answer(getting), json_pack(
 			"{s:o, s:s}", "file", answer_text(path), "file_dtype", dtype)));
@@ -388,7 +390,7 @@ static int options_check(const struct emactl *emactl)
 	const char *path = emactl->values[GET_OUTPUT];
 
 	if (path && !emactl->values[GET_NPY])
-		return output_error(emactl, EMAD_EARGUMENT, "get writes a file only with --npy");
+		return output_error(emactl, EMAD_EARGUMENT, "get writes a file only with --npy: add --npy, or omit -o");
 	if (emactl->values[GET_STATS] && emactl->values[GET_NPY])
 		return output_error(emactl, EMAD_EARGUMENT, "choose either --stats or --npy");
 	if (emactl->values[GET_NPY] && !path && emactl->is_json)

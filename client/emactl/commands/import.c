@@ -40,7 +40,8 @@ static int absence_check(const struct emactl *emactl, struct emad_client *client
 	if (code)
 		return output_library_error(emactl, code);
 	return output_error(emactl, EMAD_EEXISTS,
-	                    "model '%s' exists already; --replace replaces it with all its EMAs, and disconnects its trainer",
+	                    "model '%s' exists already; choose another name, or pass --replace to replace all its "
+	                    "EMAs and disconnect its trainer",
 	                    emactl->arguments[0]);
 }
 

@@ -337,9 +337,9 @@ static void beside_tell(const struct emactl *emactl, const struct import *import
 	count = count_beside_weights(contents, &first);
 	if (count > 0)
 		output_note(emactl,
-			    "warning: names like '%s' (%u of %u) look like EMA weights, and all tensors were "
-			    "imported as one model: if the file has both raw and EMA weights, save only one of the "
-			    "two and import again",
+			    "warning: names like '%s' (%u of %u) look like EMA weights stored beside the raw "
+			    "weights, and both were imported as one model. To import only the EMA, save it in a file "
+			    "of its own",
 			    first, count, contents->entry_count);
 }
 
@@ -359,7 +359,8 @@ static void prefix_tell(const struct emactl *emactl, const struct import *import
 		if (count > 0)
 			output_note(emactl,
 			            "warning: the names of %u of the %u tensors begin with '%s': --strip %s takes "
-			            "only those, and removes the prefix",
+			            "only those, and removes the prefix. Import with that option if your model has "
+			            "no such prefix",
 			            count, contents->entry_count, PREFIXES[p], PREFIXES[p]);
 	}
 }
@@ -482,8 +483,9 @@ static int entry_read(struct import *import, const struct safetensors_entry *ent
 		tensor->flags |= EMAD_TENSOR_BUFFER;
 	else if (scan.nan_count + scan.infinite_count > 0)
 		return reason_set(reason, STATUS_ECORRUPT,
-		                  "%s: tensor '%.200s' holds %" PRIu64 " NaN and %" PRIu64 " infinite values, which would spoil "
-		                  "every EMA that resumes from them; --profile 'ema=yolo;drop=NAME' skips a tensor",
+		                  "%s: tensor '%.200s' holds %" PRIu64 " NaN and %" PRIu64 " infinite values, so "
+		                  "nothing was imported. Use another file, or skip the tensor with --profile "
+		                  "'ema=yolo;drop=NAME'",
 		                  input_file_name(import->source.path), entry->name, scan.nan_count, scan.infinite_count);
 	return 0;
 }

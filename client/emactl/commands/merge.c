@@ -50,8 +50,8 @@ static const char *inputs_word(const struct emactl *emactl)
 /* Adds a warning for each file of the newest directory that was not averaged. Returns those that the result lacks. */
 static json_t *warn_unmerged(const struct sum_report *report, json_t *warnings)
 {
-	static const char ADVICE[] = "If the file has weights that you need, merge that file of each checkpoint "
-				     "separately";
+	static const char ADVICE[] = "If that file holds weights that you need, run 'emactl merge' on its copies in "
+				     "the checkpoints";
 	json_t *omitted = json_array(), *copied = json_array(), *path;
 	size_t index;
 
@@ -87,7 +87,9 @@ static void order_note(const struct emactl *emactl, const struct emad_sum *sum)
 	if (sum->is_by_step)
 		output_note(emactl, "the %s are taken in the order of their steps", inputs_word(emactl));
 	else if (!merge_is_ordered(sum))
-		output_note(emactl, "the %s could not be ordered by step, so the last one named counts as the newest",
+		output_note(emactl,
+			    "the %s could not be ordered by step, so the last one named counts as the newest. List "
+			    "them oldest first",
 		            inputs_word(emactl));
 }
 
@@ -197,7 +199,10 @@ static int merge_make(const struct emactl *emactl, const struct emad_merge_optio
 	}
 	order_note(emactl, sum);
 	if (foreign_file_is_part(paths[0]) && report.file && !foreign_file_is_part(report.file))
-		output_note(emactl, "%s is one of several files of a model: pass the directories to merge all of it", paths[0]);
+		output_note(emactl,
+			    "%s is one of several files of a model: to merge the whole model, pass the checkpoints' "
+			    "directories instead",
+			    paths[0]);
 	if (report.file) {
 		const struct torch_file_staged staged = torch_file_staged(report.file);
 		const bool is_file = merge == emad_merge;
@@ -237,10 +242,12 @@ static int merge_with_shape(const struct emactl *emactl, const char *shape)
 		return torch_make(emactl, &options);
 	if (emactl->values[MERGE_KEY])
 		return output_error(emactl, EMAD_EARGUMENT,
-		                    "--key names a part of PyTorch's checkpoints; safetensors files are merged "
-		                    "whole, so omit --key");
+		                    "--key works only with PyTorch checkpoints; safetensors files are merged whole, "
+		                    "so omit --key");
 	if (is_directory(emactl->arguments[0]) && options.dtype)
-		return output_error(emactl, EMAD_EARGUMENT, "a merged directory keeps the dtypes that its configuration names: omit --dtype");
+		return output_error(emactl, EMAD_EARGUMENT,
+				    "--dtype does not work with directories, because a merged directory keeps the "
+				    "dtypes of its model: omit --dtype");
 	status = is_directory(emactl->arguments[0]) ? 0 : torch_file_check(emactl, emactl->values[MERGE_DRY_RUN] ? NULL : output);
 	return status ? status : merge_make(emactl, &options);
 }

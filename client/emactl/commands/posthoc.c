@@ -58,11 +58,14 @@ static void notes_print(const struct emactl *emactl, const struct emad_sum *sum)
 	/* Also with --quiet and --json, because the error that those report does not show it. */
 	output_warnings(&(const struct emactl){.command = emactl->command}, emad_sum_warning(sum));
 	if (sum->later_count)
-		output_note(emactl, "%zu snapshots after step %" PRIu64 " are skipped", sum->later_count, sum->step);
+		output_note(emactl,
+			    "%zu snapshots after step %" PRIu64 " are skipped, because the EMA is computed for that "
+			    "step",
+			    sum->later_count, sum->step);
 	if (sum->error > POSTHOC_ERROR_NOTED)
 		output_note(emactl,
-		            "these snapshots reconstruct this EMA poorly (error %s %%): in the next run, take more "
-		            "snapshots, or record an additional EMA with another length (std)",
+		            "this result only approximates the requested EMA (error %s %%): in the next run, take "
+		            "more snapshots by passing a smaller posthoc= interval",
 		            format_real(100 * sum->error, ERROR_DIGITS).text);
 }
 

@@ -310,7 +310,7 @@ static int published_await(struct publish *publish, struct reason *reason)
 	while ((code = published_open(emactl->values[PUBLISH_TO], &publish->published, reason)) == -EBUSY &&
 	       wait_left_ms(deadline_ms) > 0) {
 		if (!is_told)
-			output_note(emactl, "%s; waiting for it to exit", reason->text);
+			output_note(emactl, "%s; waiting for the other emactl to exit", reason->text);
 		is_told = true;
 		nanosleep(&(struct timespec){.tv_nsec = PAUSE_MS * 1000000L}, NULL);
 	}
@@ -339,7 +339,9 @@ static int publish_begin(struct publish *publish, uint64_t until)
 		return status;
 	code = weights_folder_open_served(emactl->values[PUBLISH_LIKE], &publish->like, &reason);
 	if (!code && publish->like->components)
-		code = reason_set(&reason, -ENOENT, "%s is a diffusers pipeline: pass the directory of the component that is trained",
+		code = reason_set(&reason, -ENOENT,
+				  "%s is a diffusers pipeline: pass --like the subdirectory of the trained "
+				  "component, such as unet",
 		                  input_file_name(publish->like->path));
 	if (!code)
 		code = published_await(publish, &reason);

@@ -133,7 +133,8 @@ static int remove_run(struct emactl *emactl)
 	int status;
 
 	if (run && emactl->argument_count > 1)
-		return output_error(emactl, EMAD_EARGUMENT, "--run names an archived run of one model, but %u models are given",
+		return output_error(emactl, EMAD_EARGUMENT,
+				    "--run names an archived run of one model, but %u models are given: name only one",
 		                    emactl->argument_count);
 	status = ask_connect(emactl, &client);
 	if (status)

@@ -401,7 +401,9 @@ static int rollback_run(struct emactl *emactl)
 	if (emactl->values[ROLLBACK_LIST])
 		return history_show(emactl, false);
 	if (!emactl->values[ROLLBACK_STEP] == !is_aside)
-		return output_error(emactl, EMAD_EARGUMENT, "rollback needs --step N or --aside or --run RUN; see 'emactl history'");
+		return output_error(emactl, EMAD_EARGUMENT,
+				    "rollback needs either --step N (go back to that step), --aside (restore the "
+				    "newest archived run) or --run RUN (restore that run); see 'emactl history'");
 	if (is_aside && emactl->values[ROLLBACK_DRY_RUN])
 		return output_error(emactl, EMAD_EARGUMENT,
 		                    "--dry-run works only with --step; 'emactl history' lists the archived runs, "
@@ -417,8 +419,10 @@ static int rollback_run(struct emactl *emactl)
 		rollback_print(emactl, &back);
 	if (!status && !is_aside && back.step < step && step < back.step_before)
 		output_note(emactl,
-		            "step %" PRIu64 " is neither in memory nor a checkpoint, so an earlier step was chosen. "
-		            "A rollback cannot use best versions or snapshots", step);
+		            "step %" PRIu64 " is neither in memory nor a checkpoint, so the nearest earlier step was "
+		            "chosen. Versions kept only for a score, or as post-hoc snapshots, cannot be rolled back "
+		            "to",
+		            step);
 	emad_client_close(client);
 	return status;
 }

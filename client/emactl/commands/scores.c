@@ -192,7 +192,9 @@ static int scores_print(const struct emactl *emactl, json_t *scores)
 		return output_error(emactl, EMAD_ENOVERSION, "'%s' has no score '%s'; 'emactl scores %s' lists the scores",
 		                    emactl->arguments[0], wanted, shell_word(emactl->arguments[0]).text);
 	if (json_object_size(scores) == 0)
-		output_note(emactl, "This model has no scores yet: see 'emactl watch --score', or View.score in Python.");
+		output_note(emactl,
+			    "This model has no scores yet: record some with 'emactl watch --score', or with "
+			    "View.score in Python.");
 	if (emactl->values[SCORES_CSV])
 		return scores_csv_write(scores, wanted, stdout) ? output_error(emactl, -ENOMEM, "not enough memory to print the answer") : 0;
 	json_object_foreach(scores, name, row)

@@ -153,8 +153,9 @@ static int averages_write(const struct emactl *emactl, const struct own_daemon *
 	if (!code || code == EMAD_EAWAY || code == EMAD_ESHUTDOWN || code == EMAD_ETIMEOUT)
 		return 0;
 	return output_error(emactl, code,
-	                    "the daemon keeps running, because its EMAs are not on disk: %s. To discard the EMAs, "
-	                    "stop the processes that use the daemon and run 'kill %d'",
+	                    "the daemon keeps running, because its EMAs are not on disk: %s. Fix that and stop it "
+	                    "again. To discard the EMAs instead, end the processes that use the daemon and run 'kill "
+	                    "%d'",
 	                    emad_error(), (int)pid);
 }
 
@@ -172,8 +173,11 @@ static int stop_run(struct emactl *emactl)
 	if (pid == 0) {
 		user_daemons_describe(emactl, others, sizeof(others));
 		if (others[0])
-			output_note(emactl, "no per-user daemon is running here, but there are others: %s. 'emactl status' lists their "
-			            "addresses, and 'emactl --socket ADDRESS stop' stops one", others);
+			output_note(emactl,
+				    "no per-user daemon is running here, but you have other daemons on this node: "
+				    "%s. To stop one, find its address with 'emactl status', and run 'emactl "
+				    "--socket ADDRESS stop'",
+				    others);
 		else if (user_directory_of(own.runtime_dir, others))
 			output_note(emactl, "no per-user daemon is running in this job");
 		else

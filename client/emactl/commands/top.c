@@ -169,7 +169,7 @@ static size_t help_lines(struct terminal_line *lines, char texts[][128])
 		const char *key, *text;
 	} KEYS[] = {
 		{"q", "quits"}, {"? h", "shows or hides this help"},
-		{"up down", "moves, as do page up and page down"},
+		{"up down", "scrolls the list; page up and page down work too"},
 		{"/", "filters by name; an empty filter shows all"}, {"R", "reverses the order"},
 	};
 	static const struct {

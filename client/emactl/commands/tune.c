@@ -290,8 +290,8 @@ static int own_run(struct tune *tune)
 		return 0;
 	if (!profile) {
 		output_note(tune->emactl,
-			    "The EMA that the run was trained with is not evaluated for comparison, because it is "
-			    "not among the snapshot files.");
+			    "The result is not compared with the run's own EMA, because that EMA is not among the "
+			    "snapshot files.");
 		return 0;
 	}
 	/* Commands may compute with {std}, so this EMA has one, too. */

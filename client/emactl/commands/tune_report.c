@@ -184,7 +184,7 @@ static void verdict_print(const struct tune_report *report)
 	       report->info.step, format_real(best->value, DIGITS).text, format_real(best->std, DIGITS).text);
 	printf("For the next run, pass ");
 	table_write_safe(stdout, report->advice);
-	printf(" in place of the decay and warm-up (error %.1f %%).\n", 100 * best->error);
+	printf(" in place of the decay and warm-up (reconstruction error %.1f %%).\n", 100 * best->error);
 }
 
 /* Prints a space and one argument of a command, in quotes if a shell needs them. */
@@ -238,7 +238,8 @@ static void stored_print(const struct tune_report *report)
 		export_print(report);
 	putchar('\n');
 	if (stored->tune_step && stored->tune_step != report->info.step)
-		printf("To tune near it, pass --step %" PRIu64 ".\n", stored->tune_step);
+		printf("To tune the EMA length near that version's step, pass --step %" PRIu64 ".\n",
+		       stored->tune_step);
 }
 
 int tune_report_print(const struct emactl *emactl, const struct tune_report *report)

@@ -67,7 +67,7 @@ static void judge_daemon(const struct doctor_facts *facts, struct doctor_finding
 	}
 	finding = doctor_find(findings, "daemon", DOCTOR_FAIL, "%s", facts->connect_sentence);
 	if (facts->is_own) /* asking has tried to start it, and the sentence says what to change */
-		doctor_fix(finding, "emactl start   # after fixing this error; training scripts also start the daemon");
+		doctor_fix(finding, "emactl start   # run this after you have fixed the error above");
 	else if (facts->connect_code == -EACCES)
 		get_right(finding, facts);
 	else
@@ -119,14 +119,14 @@ static void judge_files(const struct doctor_facts *facts, struct doctor_findings
 		snprintf(open, sizeof(open), "an unknown number");
 	if (most >= FILE_COUNT_FEW && (count == DOCTOR_UNKNOWN || count <= most / 10 * 9)) {
 		doctor_find(findings, "open files", DOCTOR_OK,
-		            "the daemon has %s open, and its limit is %" PRIu64, open, most);
+		            "files open in the daemon: %s, of at most %" PRIu64, open, most);
 		return;
 	}
 	is_scarce = count != DOCTOR_UNKNOWN && count > most / 10 * 9;
 	finding =
 		doctor_find(findings, "open files", is_scarce ? DOCTOR_FAIL : DOCTOR_WARN,
-	                    "the daemon has %s open, and its limit is %" PRIu64 "; each connection needs one, and each "
-	                    "model about ten",
+	                    "the daemon may run out of open files: it has %s open, and its limit is %" PRIu64 ". "
+	                    "Each connection needs one, and each model about ten",
 	                    open, most);
 	if (facts->is_own)
 		doctor_fix(finding, "echo '%s hard nofile 65536' | sudo tee /etc/security/limits.d/emad.conf   # log in again, then: emactl stop",
@@ -192,7 +192,8 @@ static void judge_group(const struct doctor_facts *facts, struct doctor_findings
 		doctor_find(findings, "control group", DOCTOR_OK, "no control group limits the daemon's memory");
 	} else if (facts->memory_bytes_max > most) {
 		finding = doctor_find(findings, "control group", DOCTOR_FAIL,
-		               "the daemon may use %s (memory-max), but is killed at %s by its control group",
+		               "the daemon may use %s (memory-max), but is killed at %s, the memory limit of its "
+		               "job, container or service (cgroup)",
 		               format_bytes(facts->memory_bytes_max).text, format_bytes(most).text);
 		lower_memory(finding, facts, most / 5 * 4);
 	} else if (used != DOCTOR_UNKNOWN && used > most / 10 * 9) {
@@ -209,10 +210,12 @@ static void judge_group(const struct doctor_facts *facts, struct doctor_findings
 static void judge_lock(const struct doctor_facts *facts, struct doctor_findings *findings)
 {
 	if (facts->lock_bytes_max == DOCTOR_UNKNOWN)
-		doctor_find(findings, "locked memory", DOCTOR_OK, "no limit for user %s; emad does not lock any memory",
+		doctor_find(findings, "locked memory", DOCTOR_OK,
+			    "no limit for user %s; this setting does not affect the daemon",
 		            facts->user);
 	else
-		doctor_find(findings, "locked memory", DOCTOR_OK, "%s for user %s; emad does not lock any memory",
+		doctor_find(findings, "locked memory", DOCTOR_OK,
+			    "%s for user %s; this limit does not affect the daemon",
 		     format_bytes(facts->lock_bytes_max).text, facts->user);
 }
 
@@ -240,14 +243,15 @@ static void judge_kernel(const struct doctor_facts *facts, struct doctor_finding
 	struct doctor_finding *finding;
 
 	if (facts->seal_error == 0) {
-		doctor_find(findings, "kernel", DOCTOR_OK, "Linux %s supports sealed shared memory (memfd)",
+		doctor_find(findings, "kernel", DOCTOR_OK,
+			    "Linux %s supports the shared memory that emad needs (sealed memfd)",
 		            facts->kernel);
 		return;
 	}
 	finding = doctor_find(findings, "kernel", DOCTOR_FAIL,
-	                      "cannot create sealed shared memory (memfd) on Linux %s: %s", facts->kernel,
-	                      strerrordesc_np(facts->seal_error));
-	doctor_fix(finding, "allow memfd and its seals in the seccomp profile of the container");
+	                      "cannot create the shared memory that emad needs (sealed memfd) on Linux %s: %s",
+	                      facts->kernel, strerrordesc_np(facts->seal_error));
+	doctor_fix(finding, "allow the system calls memfd_create and fcntl in the container's seccomp profile");
 }
 
 static void judge_state(const struct doctor_facts *facts, struct doctor_findings *findings)
@@ -312,7 +316,8 @@ static void judge_persistence(const struct doctor_facts *facts, struct doctor_fi
 	if (!facts->state_volatile[0])
 		return;
 	finding = doctor_find(findings, "persistence", DOCTOR_WARN, "the state directory %s is %s: its checkpoints are lost with %s",
-	                      facts->state_dir, is_tmpfs ? "on a tmpfs" : "in a container's own layer",
+	                      facts->state_dir,
+	                      is_tmpfs ? "on a tmpfs" : "inside the container, not on a mounted volume",
 	                      is_tmpfs ? "the job, the container or the next reboot" : "the container");
 	if (facts->is_own)
 		doctor_fix(finding, "export EMAD_STATE_DIR=DIRECTORY   # on a disk or a mounted volume; or set state-dir= in %s",
@@ -339,7 +344,9 @@ static void judge_clock(const struct doctor_facts *facts, struct doctor_findings
 	struct doctor_finding *finding;
 
 	if (facts->wall_s < YEAR_2024_S) {
-		finding = doctor_find(findings, "clock", DOCTOR_FAIL, "the clock is wrong: %" PRId64 " seconds since 1970",
+		finding = doctor_find(findings, "clock", DOCTOR_FAIL,
+				      "the clock is wrong: it shows a date before 2024 (%" PRId64 " seconds since "
+				      "1970)",
 		               facts->wall_s);
 	} else if (!facts->is_clock_synchronised && facts->is_own && facts->place_count == 0) {
 		doctor_find(findings, "clock", DOCTOR_OK,

@@ -124,7 +124,9 @@ static void judge_certificate(const struct doctor_facts *facts, struct doctor_fi
 		                      strerrordesc_np(facts->certificate.error));
 		renew(finding, path);
 	} else if (facts->certificate_end_s == 0) {
-		finding = doctor_find(findings, "certificate", DOCTOR_WARN, "the expiry date of %s cannot be read by %s", path, facts->user);
+		finding = doctor_find(findings, "certificate", DOCTOR_WARN,
+				      "the expiry date of %s cannot be read by user %s",
+				      path, facts->user);
 		doctor_fix(finding, "sudo openssl x509 -noout -enddate -in %s", path);
 	} else if (left_s <= 0) {
 		finding = doctor_find(findings, "certificate", DOCTOR_FAIL,
@@ -155,9 +157,9 @@ void doctor_judge_network(const struct doctor_facts *facts, struct doctor_findin
 	}
 	if (facts->token_owner[0])
 		doctor_find(findings, "token owners", DOCTOR_OK,
-		            "token '%s' maps to no user of the daemon's host, so local processes cannot share its "
-		            "models. If a job has both local and remote ranks, add user=USER to the token's line in "
-		            "token-file=",
+		            "token '%s' maps to no user of the daemon's host, so processes on that host cannot "
+		            "update the models created with this token. If a job has both local and remote ranks, "
+		            "add user=USER to the token's line in token-file=",
 		            facts->token_owner);
 	if (!facts->has_settings)
 		return;

@@ -40,9 +40,9 @@ const char *explain_form(enum schedule_form form)
 	case FORM_DIVIDE:
 		return "s + (x-s)/n, n = 1/(1-d)";
 	case FORM_MUL_FUSED:
-		return "s*d + (1-d)*x, the second product not rounded";
+		return "s*d + (1-d)*x, with a fused multiply-add";
 	case FORM_SUB_FUSED:
-		return "s - (1-d)*(s-x), the product not rounded";
+		return "s - (1-d)*(s-x), with a fused multiply-add";
 	}
 	return "-";
 }

@@ -176,7 +176,8 @@ int explain_scale(const struct emactl *emactl, const struct profile *profile, do
 		code = specification_format(&scaled, after);
 	if (code)
 		return output_error(emactl, code,
-				    "the scaled schedule's text has more than the %d bytes that are allowed",
+				    "the scaled schedule is too long to print (over %d bytes): shorten the schedule "
+				    "or its rules",
 				    PROFILE_BYTES_MAX);
 	if (emactl->is_json)
 		return output_answer(emactl, scale_answer(profile, &scaled, factor, before, after));
@@ -201,5 +202,5 @@ int explain_scale(const struct emactl *emactl, const struct profile *profile, do
 	table_destroy(table);
 	if (!code)
 		code = changes_print(emactl, profile, &scaled);
-	return code ? output_error(emactl, code, "not enough memory to print the keys") : 0;
+	return code ? output_error(emactl, code, "not enough memory to print the scaled schedule") : 0;
 }

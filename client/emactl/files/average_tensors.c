@@ -130,8 +130,8 @@ static int tensor_match(struct search *search, struct average_tensor *tensor, co
 		code = saved_as_find(search->saved_as, search->prefix, saved, search->average, &tensor->from);
 	if (code == -ENOTSUP)
 		return reason_set(reason, STATUS_EARGUMENT,
-		                  "tensor '%.*s' of %s is computed from the model's tensors in a way that emactl cannot repeat: load "
-		                  "the EMA into the model, and call save_pretrained",
+		                  "cannot write tensor '%.*s' of %s, because save_pretrained converts it in a way "
+		                  "that emactl cannot repeat: load the EMA into the model, and call save_pretrained",
 		                  sentence_name_bytes(saved), saved, folder);
 	if (code != -ENOENT)
 		return code ? code : tensor_check(tensor, search->folder, reason);
@@ -428,8 +428,9 @@ static int missing_resolve(struct search *search)
 	if (missing && !search->is_adapter && adapter_is_among(search->average))
 		return reason_set(&search->reason, STATUS_EARGUMENT,
 		                  "the EMA is of a PEFT adapter such as LoRA, but %s has a whole model: %s", folder,
-		                  weights_folder_advice(search->folder, "pass the adapter's directory instead, which has "
-		                                        "adapter_config.json: a checkpoint of this run, or what save_pretrained wrote"));
+		                  weights_folder_advice(search->folder,
+							"pass the adapter's directory instead (the one with "
+							"adapter_config.json), such as a checkpoint of this run"));
 	if (missing)
 		return reason_set(&search->reason, STATUS_EARGUMENT,
 		                  "%s has a tensor '%.*s', which the EMA lacks: %s (%u of the directory's %u tensors cannot be written)",
@@ -521,7 +522,8 @@ static int twins_resolve(const struct weights_folder *pipeline, struct average_t
 int average_tensors_match_pipeline(const struct safetensors *average, const struct weights_folder *pipeline,
                                    struct average_tensors *ret_tensors, struct reason *reason)
 {
-	struct reason nearest = {"no component has safetensors files whose tensors are all in the EMA"};
+	struct reason nearest = {"each component has tensors that the EMA lacks, or has no safetensors files. Pass "
+				 "--like the pipeline that was trained"};
 	uint32_t found_max = 0;
 	bool fits = false;
 

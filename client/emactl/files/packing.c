@@ -58,7 +58,10 @@ int packer_add(struct packer *packer, const void *bytes, size_t byte_count, bool
 
 		left = ZSTD_compressStream2(packer->zstd, &out, &in, is_last ? ZSTD_e_end : ZSTD_e_continue);
 		if (ZSTD_isError(left))
-			return reason_set(reason, -ENOMEM, "cannot compress a tensor: %s", ZSTD_getErrorName(left));
+			return reason_set(reason, -ENOMEM,
+					  "cannot compress a tensor for publishing: %s. Check that the host has free "
+					  "memory",
+					  ZSTD_getErrorName(left));
 		code = packer->take(packer->context, packer->packed, out.pos, reason);
 	} while (!code && (in.pos < in.size || (is_last && left > 0)));
 	return code;
@@ -113,12 +116,13 @@ int unpacker_read(struct unpacker *unpacker, void *bytes, size_t byte_count, str
 		result = ZSTD_decompressStream(unpacker->zstd, &out, &unpacker->in);
 		if (ZSTD_isError(result))
 			return reason_set(reason, STATUS_ECORRUPT,
-					  "its compressed bytes are damaged (%s): copy or publish the file again",
+					  "a published weight file is damaged and cannot be decompressed (%s): copy "
+					  "or publish this version again",
 					  ZSTD_getErrorName(result));
 		if (out.pos < out.size && (result == 0 || (unpacker->in.size == 0 && out.pos == before)))
 			return reason_set(reason, STATUS_ECORRUPT,
-					  "its compressed bytes end too early, so the file is damaged: copy or "
-					  "publish it again");
+					  "a published weight file is damaged (its compressed bytes end too early): "
+					  "copy or publish this version again");
 	}
 	return 0;
 }

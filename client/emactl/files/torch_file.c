@@ -105,8 +105,8 @@ int torch_file_check(const struct emactl *emactl, const char *path)
 	}
 	if (code == -EOPNOTSUPP)
 		return output_error(emactl, EMAD_EARGUMENT,
-				    "writing %s needs emad's Python package and PyTorch, which python3 does not find: "
-				    "%s. -o %.*s.safetensors needs neither",
+				    "writing %s needs emad's Python package and PyTorch, which python3 does not "
+				    "find: %s. Or write safetensors instead, with -o %.*s.safetensors",
 				    path, FOREIGN_FILE_INSTALL, (int)(strrchr(path, '.') - path), path);
 	return code ? output_error(emactl, code, "%s: %s", path, python.sentence) : 0;
 }

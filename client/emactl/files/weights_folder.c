@@ -404,7 +404,9 @@ static int mergeable_check(struct weights_folder *folder, struct reason *reason)
 
 	config_read(folder);
 	if (is_quantized(folder))
-		return reason_set(reason, STATUS_EARGUMENT, "%s has quantized weights, which cannot be averaged: merge first, then quantize",
+		return reason_set(reason, STATUS_EARGUMENT,
+				  "%s has quantized weights, which cannot be averaged: merge the unquantized "
+				  "checkpoints, then quantize the result",
 		                  input_file_name(folder->path));
 	if (folder->part_count == 0 && folder->component_count == 0)
 		return reason_set(reason, -ENOENT, "%s has no safetensors file: %s", input_file_name(folder->path), PASS_FILES);

@@ -77,7 +77,9 @@ static void *reports_run(void *context)
 		code = reports_send(reports, &reason);
 		/* A failure only gets a warning, because training and engines go on. */
 		if (code && !is_told && !version_wait_passes(code)) {
-			output_note(reports->emactl, "warning: 'emactl show' will not list all inference engines: %s",
+			output_note(reports->emactl,
+				    "warning: publishing continues, but 'emactl show' will not list all inference "
+				    "engines: %s",
 				    reason.text);
 			is_told = true;
 		}

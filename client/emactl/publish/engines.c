@@ -100,7 +100,10 @@ static int vllm_resume(const struct engine *engine, int64_t deadline_ms, struct 
 	struct reason why = {""};
 	const int code = post(engine, "/resume", json_object(), deadline_ms > soon_ms ? deadline_ms : soon_ms, &why);
 
-	return code ? reason_set(reason, code, "vLLM may stay paused until it gets a POST to /resume: %s", why.text) : 0;
+	return code ? reason_set(reason, code,
+				 "vLLM was paused to load the weights, and may stay paused until you send it a POST "
+				 "to /resume. Resuming it failed: %s",
+				 why.text) : 0;
 }
 
 /* Reloads within a pause. Without one, running requests get tokens from the new weights over the old KV cache. */
@@ -142,8 +145,8 @@ static int engine_tell(struct engine *engine, const struct version *newest, int6
 			code = pull(engine, 0, deadline_ms, reason);
 		if (code == -ENOENT)
 			reason_set(reason, code,
-			           "%s:%s%s answered 404: this SGLang cannot load weight differences (deltas), so "
-			           "notify %s instead",
+			           "%s:%s%s answered 404: this SGLang cannot load weight differences (deltas). Use "
+			           "the path %s in the --notify URL instead",
 			           engine->url.host,
 			           engine->url.port, PATHS[ENGINE_PULLS], PATHS[ENGINE_FROM_DISK]);
 		engine->has_begun = !code;
@@ -235,7 +238,7 @@ static int engine_init(struct engine *engine, const char *url, struct reason *re
 		engine->kind++;
 	if (!code && engine->kind == ENGINE_KIND_COUNT)
 		code = reason_set(reason, STATUS_EARGUMENT,
-		                  "the engine URL '%.100s' has an unknown option '%.40s'; expected %s, %s or %s",
+		                  "the engine URL '%.100s' has an unknown path '%.40s'; expected %s, %s or %s",
 		                  url, engine->url.path,
 		                  PATHS[0], PATHS[1], PATHS[2]);
 	if (!code && engine->kind == ENGINE_PULLS &&

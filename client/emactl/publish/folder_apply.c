@@ -79,7 +79,8 @@ static int difference_check(const struct weights_folder *folder, uint64_t number
 	    !checksum_parse(fact(folder, "checksum_format"), &kind))
 		return reason_set(reason, STATUS_ECORRUPT,
 		                  "%s has an unsupported format (encoding '%.20s', compression '%.20s', checksums "
-		                  "'%.20s'): apply reads xor, zstd, and xxh3-128 or adler32",
+		                  "'%.20s'): write it with 'emactl publish' (apply reads xor, zstd, and xxh3-128 or "
+		                  "adler32)",
 		                  folder->path, fact(folder, "delta_encoding"), fact(folder, "compression_format"),
 		                  fact(folder, "checksum_format"));
 	if (strtoull(fact(folder, "version"), NULL, 10) != number || strtoull(fact(folder, "base_version"), NULL, 10) != number - 1)
@@ -235,7 +236,8 @@ static int chunks_write(struct apply *apply, struct weights_file *file, struct i
 			code = weights_file_write(file, apply->chunk, bytes, reason);
 		apply->done_bytes += bytes;
 		if (!code && apply->progress && apply->progress(apply->context, apply->done_bytes, apply->total_bytes))
-			code = reason_set(reason, -ECANCELED, "stopped after %" PRIu64 " of %" PRIu64 " bytes",
+			code = reason_set(reason, -ECANCELED,
+					  "writing the weights was stopped after %" PRIu64 " of %" PRIu64 " bytes",
 			                  apply->done_bytes, apply->total_bytes);
 	}
 	return code;

@@ -44,7 +44,7 @@ int http_url_parse(const char *text, struct http_url *ret_url, struct reason *re
 	size_t bytes;
 
 	if (strncmp(text, SCHEME, strlen(SCHEME)) != 0)
-		return reason_set(reason, STATUS_EARGUMENT, "'%.100s' does not begin with %s", text, SCHEME);
+		return reason_set(reason, STATUS_EARGUMENT, "the URL '%.100s' does not begin with %s", text, SCHEME);
 	end = *at == '[' ? strchr(at, ']') : at + strcspn(at, ":/?");
 	at += *at == '[';
 	bytes = end ? (size_t)(end - at) : 0;
@@ -55,13 +55,15 @@ int http_url_parse(const char *text, struct http_url *ret_url, struct reason *re
 	if (*at == ':') {
 		bytes = strspn(++at, "0123456789");
 		if (bytes == 0 || bytes >= sizeof(url.port) || !strchr("/?", at[bytes]))
-			return reason_set(reason, STATUS_EARGUMENT, "'%.100s' has an invalid port number", text);
+			return reason_set(reason, STATUS_EARGUMENT,
+					  "the URL '%.100s' has an invalid port number",
+					  text);
 		snprintf(url.port, sizeof(url.port), "%.*s", (int)bytes, at);
 		at += bytes;
 	}
 	bytes = strcspn(at, "?");
 	if (bytes >= sizeof(url.path) || strlen(at + bytes) >= sizeof(url.query) || strcspn(at, " \r\n") < bytes)
-		return reason_set(reason, STATUS_EARGUMENT, "'%.100s' is too long, or contains spaces", text);
+		return reason_set(reason, STATUS_EARGUMENT, "the URL '%.100s' is too long, or contains spaces", text);
 	if (bytes > 0)
 		snprintf(url.path, sizeof(url.path), "%.*s", (int)bytes, at);
 	if (at[bytes] == '?')
@@ -192,7 +194,8 @@ int http_post(const struct http_url *url, const char *path, const char *token, c
 	free(request);
 	if (code == -ETIMEDOUT)
 		return reason_set(reason, code,
-		                  "%s:%s%s has not answered in full within %.3g s: raise --notify-timeout",
+		                  "%s:%s%s has not answered in full within %.3g s: check that this inference engine "
+		                  "is working, or raise --notify-timeout",
 		                  url->host, url->port, path, (double)(wait_now_ms() - began_ms) / 1000);
 	if (code)
 		return reason_set(reason, code, "%s:%s%s: %s", url->host, url->port, path, strerrordesc_np(-code));
@@ -205,5 +208,7 @@ int http_post(const struct http_url *url, const char *path, const char *token, c
 		memset(echo, '*', strlen(token));
 	return reason_set(reason, status == 404 ? -ENOENT : -EPROTO, "%s:%s%s answered %d: %.*s%s", url->host, url->port, path, status,
 	                  SHOWN_BYTES, text,
-	                  status == 401 || status == 403 ? "; --token-file must have the engine's key, for SGLang its --admin-api-key" : "");
+	                  status == 401 || status == 403 ? "; the engine denied access. Put its API key (for SGLang, "
+							   "its --admin-api-key) in a file, and pass that file with "
+							   "--token-file" : "");
 }

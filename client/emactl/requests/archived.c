@@ -67,7 +67,10 @@ static int row_find(const struct emactl *emactl, struct emad_client *client, con
 	history = fields_parse(json, &complaint);
 	emad_free(json);
 	if (!history)
-		return output_error(emactl, EMAD_EPROTOCOL, "the daemon's answer is not the JSON that was expected: %s", complaint.text);
+		return output_error(emactl, EMAD_EPROTOCOL,
+				    "the daemon's answer is not the JSON that was expected: %s. Check the "
+				    "installation with 'emactl doctor'",
+				    complaint.text);
 	status = row_choose(emactl, history, model, typed, ret_row);
 	json_decref(history);
 	return status;

@@ -61,8 +61,9 @@ static int directories_take(const struct emactl *emactl, const json_t *directori
 			return output_error(emactl, EMAD_EMEMORY, "not enough memory for a path");
 	if (snapshots->path_count == 0)
 		return output_error(emactl, -ENOENT,
-				    "this run of %s has no post-hoc snapshots yet: wait for the first, train with "
-				    "posthoc=1000, or pass their directory with --from DIR",
+				    "this run of %s has no post-hoc snapshots yet. If it trains with posthoc=, wait "
+				    "for the first; otherwise train with posthoc=1000. For snapshots stored "
+				    "elsewhere, pass --from DIR",
 				    snapshots->model);
 	return 0;
 }
@@ -120,9 +121,8 @@ int snapshots_find(struct emactl *emactl, const char *from, bool are_files, stru
 		from = json_string_value(json_object_get(snapshots->show, "snapshot_dir"));
 		if (!from || !*from)
 			return output_error(emactl, EMAD_ENOVERSION,
-			                    "the daemon keeps no snapshots of %s: say where they are with --from "
-			                    "DIR, or train with posthoc=1000 or a schedule such as "
-			                    "power:std=0.1,snapshot=1000",
+			                    "the daemon keeps no snapshots of %s: train with posthoc=1000 to record "
+			                    "them. For snapshots stored elsewhere, pass --from DIR",
 			                    snapshots->model);
 	}
 	snapshots->paths = (const char *const *)snapshots->directories;

@@ -87,6 +87,7 @@ void user_daemons_former_note(const struct emactl *emactl)
 
 	if (user_daemons_former_find(emactl, former))
 		output_note(emactl,
-			    "the former state directory still has runs: 'EMAD_STATE_DIR=%s emactl list' shows them",
+			    "older runs remain in the directory that emad used before: 'EMAD_STATE_DIR=%s emactl "
+			    "list' shows them",
 			    shell_word(former).text);
 }

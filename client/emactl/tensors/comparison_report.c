@@ -87,7 +87,8 @@ static void totals_print(const struct comparison *comparison, uint64_t top)
 	if (comparison->differing_count > top)
 		printf(" (the %" PRIu64 " that differ most are shown)", top);
 	if (comparison->only_a_count + comparison->only_b_count + comparison->reshaped_count > 0)
-		printf(", %" PRIu32 " only in the first, %" PRIu32 " only in the second, %" PRIu32 " of other shapes",
+		printf(", %" PRIu32 " only in the first, %" PRIu32 " only in the second, %" PRIu32 " with different "
+		       "shapes",
 		       comparison->only_a_count, comparison->only_b_count, comparison->reshaped_count);
 	printf("\n");
 	if (comparison->differing_count > 0)

@@ -53,8 +53,9 @@ static int text_check(const struct emactl *emactl, const char *text)
 				    text);
 	if (bytes <= MODEL_NAME_BYTES_MAX)
 		return 0;
-	return output_error(emactl, EMAD_ENAME, "a model's name has at most %d bytes, '%.*s...' has %zu", MODEL_NAME_BYTES_MAX,
-	                    sentence_name_bytes(text), text, bytes);
+	return output_error(emactl, EMAD_ENAME,
+			    "the model's name is too long: at most %d bytes are allowed, and '%.*s...' has %zu",
+			    MODEL_NAME_BYTES_MAX, sentence_name_bytes(text), text, bytes);
 }
 
 int model_or_file_split(const struct emactl *emactl, struct emad_client *client, const char *text,
@@ -166,9 +167,9 @@ int model_or_file_check_whole(const struct emactl *emactl, struct emad_view *vie
 	if (will_part_do || count == 1)
 		return 0;
 	return output_error(emactl, EMAD_EMANIFEST,
-	                    "this daemon has only a shard of '%s' (node %d of %d): to read the whole model, list all "
-	                    "nodes' daemons with --socket URL,URL, or export it with --from and the parent of their state "
-	                    "directories%s",
+	                    "this daemon has only a shard of '%s' (node %d of %d). To read the whole model, list all "
+	                    "nodes' daemons with --socket URL,URL, or run 'emactl export --from DIR', where DIR "
+	                    "holds all nodes' state directories%s",
 	                    model, node, count,
 	                    strcmp(emactl->command->name, "publish") == 0 ? ""
 	                                                                  : "; to read only this shard, pass --part");

@@ -221,7 +221,8 @@ static int file_compare(struct walk *walk, const struct finding *at, const struc
 		code = reason_set(reason, STATUS_ECORRUPT, "it is missing");
 	else if (file.source.fd >= 0 && file.source.file_bytes != summary->files[index].bytes)
 		code = reason_set(reason, STATUS_ECORRUPT,
-				  "the file is damaged: it has %" PRIu64 " bytes, the manifest says %" PRIu64,
+				  "the file is damaged: it has %" PRIu64 " bytes, but the checkpoint's manifest.json "
+				  "says %" PRIu64,
 		                  file.source.file_bytes, summary->files[index].bytes);
 	if (!code || (code == STATUS_ECORRUPT && file.source.fd >= 0 &&
 	              file.source.file_bytes == summary->files[index].bytes)) {
@@ -233,8 +234,8 @@ static int file_compare(struct walk *walk, const struct finding *at, const struc
 			code = error, *reason = why, path_leave_out(reason, path);
 		else if (checksum != summary->files[index].checksum)
 			code = reason_set(reason, STATUS_ECORRUPT,
-			                  "its checksum is %016" PRIx64 ", but the manifest says %016" PRIx64 ": the "
-			                  "file is damaged",
+			                  "the file is damaged: its checksum is %016" PRIx64 ", but was "
+			                  "%016" PRIx64 " when it was saved",
 			                  checksum, summary->files[index].checksum);
 	}
 	verification_finish(&file);
@@ -255,8 +256,8 @@ static void checkpoint_verify(struct walk *walk, const char *path, const struct 
 		at.name = summary.name;
 		if (name && generation_compare(name, &summary.name) != 0)
 			at.code = reason_set(&at.reason, STATUS_ECORRUPT,
-			                     "its manifest.json belongs to another checkpoint: the directory was "
-			                     "renamed, or files were mixed up");
+			                     "this checkpoint is unusable, because its manifest.json belongs to "
+			                     "another checkpoint: the directory was renamed, or files were mixed up");
 	}
 	for (uint32_t i = 0; at.has_facts && i < summary.file_count; i++) {
 		struct reason reason = {""};
@@ -275,7 +276,8 @@ static void checkpoint_verify(struct walk *walk, const char *path, const struct 
 	}
 	if (aside && !at.code)
 		at.code = reason_set(&at.reason, STATUS_ECORRUPT,
-		                     "the daemon set this checkpoint aside as damaged, but it is readable now");
+		                     "the daemon does not use this checkpoint, because it once found it damaged; it "
+		                     "is readable now");
 	finding_take(walk, &at);
 }
 
@@ -414,9 +416,10 @@ static int walk_finish(struct walk *walk, const char *path)
 
 	if (!walk->code && walk->found_count == 0)
 		walk->code = reason_set(&walk->reason, STATUS_EARGUMENT,
-		                        "%.200s: this directory has no checkpoint and no EMA snapshot: give a "
-		                        "checkpoint, a model's directory below 'checkpoints', or the daemon's state "
-		                        "directory", path);
+		                        "%.200s: this directory has no checkpoint and no EMA snapshot. Pass the "
+		                        "daemon's state directory (usually ~/.local/state/emad), or a model's or "
+		                        "checkpoint's directory in it",
+		                        path);
 	if (walk->code && emactl->is_json)
 		output_answer(emactl, nothing_answer(path, walk->reason.text));
 	if (walk->table && walk->found_count > 0)
@@ -437,7 +440,8 @@ static int walk_finish(struct walk *walk, const char *path)
 		table_write_safe(stdout, path);
 		printf(": good");
 		if (walk->aside_count > 0)
-			printf(", except for %" PRIu64 " that the daemon has quarantined", walk->aside_count);
+			printf(", except for %" PRIu64 " that the daemon already found damaged and does not use",
+			       walk->aside_count);
 		putchar('\n');
 	}
 	return 0;

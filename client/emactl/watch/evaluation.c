@@ -167,13 +167,15 @@ static void metric_read(const struct evaluation *evaluation, struct metric *metr
 		return;
 	metric->is_guess_told = true;
 	if (found.certainty == METRIC_UNLABELLED)
-		evaluation_warn(evaluation, "no number is labelled %s; took %s from the line '%.*s'. Print it as '%s: VALUE'", metric->name,
-		                format_real(found.value, DIGITS).text, shown, line, metric->name);
+		evaluation_warn(evaluation,
+				"the command's output does not name %s, so emactl took %s from the line '%.*s'. "
+				"Print it as '%s: VALUE'",
+				metric->name, format_real(found.value, DIGITS).text, shown, line, metric->name);
 	else
 		evaluation_warn(
 			evaluation,
-			"the value of %s is a guess; took %s from the line '%.*s'. To be exact, pass --score the full "
-			"label or TASK/NAME, or print the metric once as '%s: VALUE'",
+			"the value of %s is a guess: emactl took %s from the line '%.*s'. If that is wrong, pass "
+			"--score the metric's full label (or TASK/NAME), or print it once as '%s: VALUE'",
 			metric->name, format_real(found.value, DIGITS).text, shown, line, metric->name);
 }
 

@@ -64,8 +64,9 @@ int score_report(const struct version_wait *versions, const struct evaluation *e
 		if (code == EMAD_ENAME) {
 			status = output_library_error(versions->emactl, code);
 		} else if (code) {
-			evaluation_warn(evaluation, "the score of step %" PRIu64 " is not kept: %s", score.step,
-			                emad_error());
+			evaluation_warn(evaluation,
+					"the score of step %" PRIu64 " could not be recorded: %s",
+					score.step, emad_error());
 		} else if (scored.warning[0]) {
 			evaluation_warn(evaluation, "%s", scored.warning);
 		} else if (scored.is_best) {

@@ -101,13 +101,13 @@ static int profiles_take(struct version_wait *versions, const char *text)
 	versions->profile_count = 1;
 	if (strchr(at, ',') && !versions->takes_profiles)
 		return output_error(versions->emactl, EMAD_EARGUMENT,
-		                    "'%s' names several EMAs (profiles), which only 'emactl watch --score' accepts",
+		                    "only 'emactl watch --score' accepts several EMAs, as in '%s': name just one",
 		                    text);
 	while ((at = strchr(at, ','))) {
 		*at++ = '\0';
 		if (versions->profile_count == PROFILE_COUNT_MAX)
 			return output_error(versions->emactl, EMAD_EARGUMENT,
-					    "a model has at most %d EMAs (profiles)",
+					    "too many EMAs are named: a model has at most %d",
 					    PROFILE_COUNT_MAX);
 		versions->profiles[versions->profile_count++] = at;
 	}
@@ -246,7 +246,8 @@ static int absence_judge(struct version_wait *versions, int code)
 		return 0;
 	}
 	return output_error(versions->emactl, code,
-			    "model '%s' or the requested EMA of it has been removed; 'emactl list' shows what remains",
+			    "model '%s', or the EMA that you asked for, has been removed; 'emactl list' shows what "
+			    "remains",
 			    versions->model);
 }
 

@@ -175,7 +175,11 @@ def test_one_grammar_for_all_commands(run):
         (["merge"], "merge needs FILE..."),
         (["merge", "f"], "merge needs the file to write: -o FILE"),
         (["merge", "f", "-o", "-"], "cannot write to standard output"),
-        (["merge", "f", "-n", "--shape", "cubic"], "'cubic' is not one of linear, minus-sqrt, uniform"),
+        (
+            ["merge", "f", "-n", "--shape", "cubic"],
+            "'cubic' is not a known way to weight the checkpoints: the shape must be one of "
+            "linear, minus-sqrt, uniform",
+        ),
         (["remove"], "remove needs MODEL"),
         (["get", "m"], "get needs MODEL[:PROFILE]|FILE TENSOR"),
         (["get", "m:", "w"], "the EMA's name is missing"),

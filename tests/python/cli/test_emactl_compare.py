@@ -288,7 +288,7 @@ def test_bfloat16_is_written_as_float32_and_it_is_said(run, tmp_path):
     path = tmp_path / "f.safetensors"
     path.write_bytes(image({}, {"w": ("BF16", [2], b"\x08\x40\x80\xbf")}))
     result = run("get", path, "w", "--npy", "-o", tmp_path / "w.npy")
-    assert result.stderr == "NumPy has no BF16: it was written as F32\n"
+    assert result.stderr == "NumPy has no BF16, so the tensor was written as F32\n"
     loaded = numpy.load(tmp_path / "w.npy")
     assert loaded.dtype == numpy.float32 and list(loaded) == [2.125, -1]
 

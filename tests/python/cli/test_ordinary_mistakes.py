@@ -137,7 +137,7 @@ def test_tune_recommends_nothing_if_all_trials_are_equal(client, run, tunable, t
 def test_the_error_in_a_warning_of_tune_is_that_of_the_row_that_it_names(run, tunable, tmp_path, best):
     command = f"test {{std}} = {best}; echo $?"
     done = run("tune", tunable, "--score", "loss", "--trials", "3", "--exec", command, cwd=tmp_path)
-    std, error, place = re.search(r"std=(\S+) well \(error (\S+) %\)\. That length is (.+?) in ", done.stderr).groups()
+    std, error, place = re.search(r"std=(\S+) \(error (\S+) %\), which is (.+?) length found", done.stderr).groups()
     assert re.search(rf"^{std} +\S+ +{error} %", done.stdout, re.MULTILINE)
     assert (place == "the best") == (std == best)
 

@@ -322,9 +322,9 @@ def test_snapshots_that_a_node_has_skipped_are_left_out(clusters, tool):
 def test_readers_say_what_is_open_unchecked_or_dropped(clusters, tool, exported):
     cluster = clusters(2)
     cluster.train(2, launch=None)
-    assert "earlier release" in exported("--from", cluster.directory)[2][0]
+    assert "an older emad" in exported("--from", cluster.directory)[2][0]
     cluster.train(2, {"ema": "constant:decay=0.5;drop=columns"}, run="open", is_closed=False)
-    assert "still open" in exported("--from", cluster.directory)[2][0]
+    assert "may not be the final EMA" in exported("--from", cluster.directory)[2][0]
     assert "such as 'columns" in tool("export", NAME, "--from", cluster.directory, "-o", "a.safetensors").stderr
     assert "no checkpoint" in tool("scores", "other", "--from", cluster.directory, status=66).stderr
 

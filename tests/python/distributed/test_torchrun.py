@@ -233,7 +233,7 @@ def test_the_sharded_job_is_scored_and_then_exported_and_tuned(home, emactl, tmp
     (during,) = all_said([subprocess.Popen(["sh", "-ec", job], **options)])
     assert ("step 50, version" in during) if has_evaluator else any(tmp_path.glob("**/node-1/checkpoints/*"))
     (later,) = all_said([subprocess.Popen(["sh", "-ec", after], **options)])
-    assert "still open" not in later
+    assert "may not be the final EMA" not in later
     for file in ("best/model.safetensors", "tuned.safetensors"):
         assert safetensors.load_file(tmp_path / file)["weight"].shape == (1, 8)
 

@@ -153,7 +153,7 @@ def test_import_reads_what_the_package_reads(run, client, name, tmp_path):
     said = run("import", name, tmp_path / "yolo.pt", "--replace").stderr
     assert "'yolo:decay=0.9999,tau=2000'; to continue" in said and "--profile" in said
     assert "pass --updates" not in said
-    assert "exists already; --replace" in run("import", name, parts[1], status=65).stderr
+    assert "exists already; choose another name, or pass --replace" in run("import", name, parts[1], status=65).stderr
 
 
 @pytest.mark.long

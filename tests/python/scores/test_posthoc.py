@@ -481,7 +481,7 @@ def test_the_tool_takes_the_models_own_directory_and_writes_nothing_when_asked(r
 
 def test_the_tool_says_when_an_average_is_beyond_the_snapshots(run, training):
     result = run("posthoc", "--files", path_of(training.folder, "wide", 256), "--std", 0.02, "-n")
-    assert result.returncode == 0 and "poorly (error" in result.stderr
+    assert result.returncode == 0 and "only approximates the requested EMA (error" in result.stderr
     assert run("posthoc", "--files", path_of(training.folder, "wide", 256), "--std", 0.02, "-n", "-q").stderr == ""
 
 
@@ -509,7 +509,7 @@ def test_without_snapshots_of_the_daemon_the_tool_teaches(run, client, daemon, n
         result = run("--socket", daemon.url, "posthoc", name, "--std", 0.15, "-n")
     client.remove(name)
     assert result.returncode == 66
-    assert "--from DIR" in result.stderr and "snapshot=1000" in result.stderr
+    assert "--from DIR" in result.stderr and "posthoc=1000" in result.stderr
 
 
 def test_the_tool_merges(run, tmp_path):

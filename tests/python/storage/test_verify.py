@@ -85,10 +85,16 @@ def test_a_model_and_a_checkpoint_are_verified_by_themselves(state, verify):
 
 
 DAMAGES = {
-    "a bit of an average": (lambda path: flip(path / "slow.safetensors", -5), "slow.safetensors: its checksum is"),
-    "a bit of a header": (lambda path: flip(path / "ema.safetensors", 20), "ema.safetensors: its checksum is"),
+    "a bit of an average": (
+        lambda path: flip(path / "slow.safetensors", -5),
+        "slow.safetensors: the file is damaged: its checksum is",
+    ),
+    "a bit of a header": (
+        lambda path: flip(path / "ema.safetensors", 20),
+        "ema.safetensors: the file is damaged: its checksum is",
+    ),
     "a bit of the manifest": (lambda path: flip(path / "manifest.json", 60), "manifest.json is truncated or damaged"),
-    "a cut file": (lambda path: os.truncate(path / "ema.safetensors", 9000), "bytes, the manifest says"),
+    "a cut file": (lambda path: os.truncate(path / "ema.safetensors", 9000), "but the checkpoint's manifest.json says"),
     "a cut manifest": (lambda path: os.truncate(path / "manifest.json", 100), "manifest.json is truncated or damaged"),
     "a missing file": (lambda path: (path / "ema.safetensors").unlink(), "ema.safetensors: it is missing"),
     "a missing manifest": (lambda path: (path / "manifest.json").unlink(), "manifest.json"),
@@ -150,7 +156,9 @@ def test_what_was_set_aside_is_told_and_no_failure(state, verify):
     damaged.rename(f"{damaged}.bad-1790000000")
     done = verify(state)
     assert done.returncode == 0
-    assert done.stdout.splitlines()[-1].endswith("good, except for 1 that the daemon has quarantined")
+    assert done.stdout.splitlines()[-1].endswith(
+        "good, except for 1 that the daemon already found damaged and does not use"
+    )
     assert any(line.startswith("quarantined") and "its checksum is" in line for line in done.stdout.splitlines())
 
 

@@ -18,7 +18,7 @@ static const struct {
 	{ "\n" TOKEN "\r# made in May\r", TOKEN, NULL },
 	{ "#" TOKEN "\n", "#" TOKEN, NULL },
 	{ "#" TOKEN "\n# made in May\n", "#" TOKEN, NULL },
-	{ "laptop " TOKEN " push\n", NULL, "only the token, without the other words" },
+	{ "laptop " TOKEN " push\n", NULL, "put only the token itself on that line" },
 	{ "", NULL, "has 0 bytes" },
 };
 

@@ -207,7 +207,7 @@ START_TEST(the_kernel_the_clock_and_the_library_are_looked_at)
 	          "echo advise");
 	facts.collapse_error = 0;
 	facts.seal_error = EPERM;
-	complains("kernel", DOCTOR_FAIL, "cannot create sealed shared memory", "seccomp");
+	complains("kernel", DOCTOR_FAIL, "cannot create the shared memory that emad needs", "seccomp");
 	facts.seal_error = 0;
 	facts.is_clock_synchronised = false;
 	complains("clock", DOCTOR_WARN, "not synchronised", "timedatectl set-ntp true");

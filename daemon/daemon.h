@@ -53,7 +53,7 @@ struct daemon {
 	bool ends_unused; /* false: the daemon stays, even if nobody uses it */
 	uint64_t asked_ms; /* when the latest request came */
 	uint64_t connection_count_max; /* as many as the limit on open files allows */
-	char few_files[96];            /* for the status: says that the settings want more; "": they do not */
+	char few_files[144];           /* for the status: says that the settings want more; "": they do not */
 	struct transport *transport;
 	struct attach *attach;
 	struct turns turns;     /* whose request is next, on both */

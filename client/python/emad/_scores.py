@@ -148,8 +148,8 @@ def best_in(scores: Mapping[str, Any], model: str, name: str) -> dict[str, Any]:
     if best["model"] is None:
         kept = best.get("fallback")
         way_out = (
-            f"; the best one on disk has {name}={kept['value']:g}: Client().view({kept['model']!r}, "
-            f"{kept['profile']!r}) reads it"
+            f". The best one on disk has {name}={kept['value']:g}; read it with Client().view({kept['model']!r}, "
+            f"{kept['profile']!r})"
             if kept
             else ""
         )

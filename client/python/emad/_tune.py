@@ -109,7 +109,10 @@ class Tuned:
             )
             return "\n".join([*lines, *self._stored_lines()])
         error = f"error {100 * self.best.error:.1f} %"
-        lines.append(f"For the next run, pass {self.advice} in place of the decay and warm-up ({error}).")
+        lines.append(
+            f"For the next run, pass {self.advice} in place of the decay and warm-up (this EMA was approximated from "
+            f"snapshots, {error})."
+        )
         if self.own is not None and self.gain is not None:
             own = "the run's own EMA" + ("" if self.own_step == self.step else f" of step {self.own_step}")
             verdict = f"The gain over {own} is {self.gain:.3g}" if self.gain > 0 else f"There is no gain over {own}"
@@ -199,7 +202,8 @@ def find_run(client: Connection, export: Callable[..., Any], model: str) -> Run:
     shown = client.show(model)
     if _posthoc.is_shard(shown):
         raise ManifestError(
-            f"'{model}' is sharded over several nodes: pass the parent of their state directories as snapshots="
+            f"'{model}' is sharded over several nodes: set snapshots= to the directory that contains all the nodes' "
+            "state directories"
         )
     # Right after a run ends, the daemon may still be writing the last snapshot, which is the one that users want.
     step = shown.get("step")

@@ -399,8 +399,8 @@ class View(Mapping):
         if mark.get("nodes", 1) > 1:
             raise ManifestError(
                 f"this is one shard of the EMA '{self.model}' (node {mark['node']} of {mark['nodes']}). To read the "
-                "whole model, pass all nodes' daemons to emad.Client([...]), or the parent of their state "
-                "directories as 'dir://PATH' (--from in emactl); to read only this shard, pass part=True"
+                "whole model, pass all nodes' daemons to emad.Client([...]), or use 'dir://PATH' (--from in emactl), "
+                "where PATH contains all nodes' state directories. To read only this shard, pass part=True"
             )
         self._may_be_part = True
 
@@ -542,9 +542,8 @@ def _close(library: CDLL, handle: c_void_p, _client: object, held: _Held) -> Non
     # The mapping is not closed: arrays and tensors may lie over it, and the last of them unmaps it.
     if held.keep() and library.emad_view_check(handle) == EMAD_EREVOKED:
         warn(
-            f"tensors of '{held.model}' are used after their view was closed, and the daemon has reclaimed their "
-            "memory: their values are wrong. Clone the tensors before closing the view, or raise lease-min= in "
-            "emad.conf to keep the memory longer"
+            f"tensors of '{held.model}' are used after their view was closed, so their values are wrong. The EMA in "
+            "the daemon is unaffected. Clone the tensors before closing the view"
         )
     library.emad_view_close(handle)
 

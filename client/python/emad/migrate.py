@@ -275,10 +275,10 @@ def start(
 def _warn_if_unnamed(loaded: Loaded) -> None:
     if "param.0" in loaded.tensors:
         _log.warning(
-            "the state has no names for its tensors, so they are called param.0, param.1, ... A training script that "
-            "passes module= or model_cls= will not resume from these names, and starts a new EMA. To avoid that, "
-            "call load_state_dict() with this state in the script, or name the tensors with emad.migrate.load(FILE, "
-            "module=model)"
+            "a training script that passes module= or model_cls= will start a new EMA instead of resuming this one, "
+            "because the state has no names for its tensors (they become param.0, param.1, ...). To resume it, pass "
+            "the state to the EMA's load_state_dict() in that script, or name the tensors with "
+            "emad.migrate.load(FILE, module=model)"
         )
 
 
@@ -291,7 +291,7 @@ def _check_finite(tensors: Mapping[str, torch.Tensor], profile: str) -> None:
         if action != "drop" and not is_finite(tensor):
             raise ArgumentError(
                 f"tensor '{name}' holds NaN or infinity, which would spoil every EMA that continues from it. If it is "
-                "a constant, such as an attention mask, leave it out by passing profile= (--profile) "
+                "a constant, such as an attention mask, leave it out by setting profile= (--profile) to "
                 f"'{schedule};drop={name}'"
             )
 

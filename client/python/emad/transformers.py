@@ -406,8 +406,9 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # mypy does not see t
             return
         if self._has_adapter:
             with training_goes_on(
-                "a Trainer without EMACallback may load the EMA instead of the trained adapter from this checkpoint, "
-                f"so delete {folder} before you resume without the callback",
+                "resume this checkpoint with EMACallback, or the Trainer may load the EMA instead of the trained "
+                f"adapter. To resume without the callback, first move the EMA's directory {folder} out of the "
+                "checkpoint",
                 Exception,
             ):
                 link_raw_adapter(folder)

@@ -87,9 +87,7 @@ def test_a_load_that_raises_changes_nothing(client, kind, spoiled):
     training.train(2).shown()
     where, key = first_weight(state)
     where[key] = spoiled
-    warnings.filterwarnings(
-        "ignore", ".*the tensors of this state were changed in place"
-    )  # PyTorch 2.3 brings this warning
+    warnings.filterwarnings("ignore", ".*this state's tensors were changed in place")  # PyTorch 2.3 brings this warning
     if "decay" in state:
         state["decay"] = 0.2
     with pytest.raises((emad.Error, RuntimeError)):

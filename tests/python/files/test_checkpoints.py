@@ -440,7 +440,7 @@ def test_several_averages_of_the_same_weights_are_asked_for(caplog):
 
 def test_the_way_out_that_is_named_for_weights_without_a_checkpoint_works(tmp_path):
     both = mmcv(PARAMETERS, dict(MODEL.named_parameters()))["state_dict"]
-    with pytest.raises(emad.ArgumentError, match=r"torch\.save\(\{'state_dict': tensors\}, FILE\)"):
+    with pytest.raises(emad.ArgumentError, match=r"torch\.save\(\{'state_dict': tensors\}, 'new.pt'\)"):
         emad.migrate.load(both)
     torch.save({"state_dict": both}, tmp_path / "both.pt")
     assert_same(emad.migrate.load(tmp_path / "both.pt", key="state_dict").tensors, PARAMETERS)

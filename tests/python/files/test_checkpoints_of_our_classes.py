@@ -100,5 +100,5 @@ def test_without_marks_of_mmengine_the_ema_is_taken_as_it_is_called(caplog, more
 @pytest.mark.parametrize("mark", [{"message_hub": {}}, {"meta": {"mmengine_version": "0.10.7"}}])
 def test_a_checkpoint_of_mmengine_without_its_ema_is_refused(mark):
     state = {"n_averaged": torch.tensor(5), "module.weight": torch.ones(2)}
-    with pytest.raises(emad.ArgumentError, match="but no EMA of them"):
+    with pytest.raises(emad.ArgumentError, match="no EMA was found in this mmengine checkpoint"):
         emad.migrate.load({"state_dict": {"other": torch.zeros(2)}, "ema_state_dict": state, **mark})

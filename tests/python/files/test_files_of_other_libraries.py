@@ -201,7 +201,7 @@ def test_of_weights_and_average_in_one_file_one_is_taken(run, client, name, tmp_
         {"net.w": np.ones(3, np.float32), "ema_net_w": np.ones(3, np.float32)}, tmp_path / "mmcv.safetensors"
     )
     assert (
-        "does not record which is the EMA"
+        "cannot tell which weights are the EMA"
         in run("import", name, tmp_path / "mmcv.safetensors", "--replace", status=65).stderr
     )
     joined = {"net.x.w": np.ones(3, np.float32), "net_ema.x_w": np.full(3, 2.5, np.float32)}

@@ -515,7 +515,7 @@ def test_without_a_module_a_mask_is_named_with_the_way_out(daemon, client, name,
     assert refused.returncode == 1 and "'mask' holds NaN or infinity" in refused.stderr
     with client.view(name) as view:
         assert list(view) == ["w"]
-    way_out = refused.stderr.partition("(--profile) '")[2].rstrip("'\n")
+    way_out = refused.stderr.partition("(--profile) to '")[2].rstrip("'\n")
     assert way_out == "ema=yolo:decay=0.9999,tau=2000;drop=mask"
     done = migrate(daemon, path, "--model", name, "--profile", way_out)
     assert done.returncode == 0, done.stderr

@@ -260,7 +260,7 @@ def test_nobody_is_warned_if_the_client_is_closed_before_the_ema(own_daemon, cli
     ema.close()
     own_daemon.logged("before its first update")
     assert state_of(client, "net") == before
-    assert "Restoring that run failed" not in said(caplog)
+    assert "could not put it back" not in said(caplog)
 
 
 @pytest.mark.long

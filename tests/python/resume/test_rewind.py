@@ -31,7 +31,7 @@ def test_steps_that_are_averaged_already_are_stale_unless_something_is_said(clie
     with client.trainer(name, weights(0), profiles=HALF, start_step=2) as trainer:
         assert trainer.last_step == 4
         with pytest.warns(
-            RuntimeWarning, match="step 2 .*is ignored, because the EMA is already.*resume='never'.*rewind='back'"
+            RuntimeWarning, match="step 2 .*is ignored, because the EMA is already.*rewind='back'.*resume='never'"
         ):
             assert trainer.push(2, weights(9), wait=True).outcome == "stale"
         with warnings.catch_warnings(record=True) as repeated:

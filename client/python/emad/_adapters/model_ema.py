@@ -68,10 +68,10 @@ def _warns_of_third(construct: Any) -> Any:
         if len(arguments) > 2:
             third = f"{number(arguments[2], 'updates'):.15g}"
             text = (
-                f"in YOLOv5 and Ultralytics the third argument is tau: write updates={third} or tau={third} to say "
+                f"YOLOv5 and Ultralytics have tau in that position, so write updates={third} or tau={third} to say "
                 "which you mean"
             )
-            warn(f"the third argument of ModelEMA is updates, as in YOLOv7; {text}", UsageWarning)
+            warn(f"the third argument of ModelEMA is updates, as in YOLOv7. {text}", UsageWarning)
         construct(self, *arguments, **options)
 
     return call
@@ -294,8 +294,8 @@ class ModelEMA(ModuleAverage):
         if state.updates and self._has_lost_teacher(state):
             warn(
                 f"'{self.name}': the EMA of the frozen submodule 'teacher_model' may restart from the model's values, "
-                "because distributed checkpoints omit a submodule of that name. This matters only if it changes "
-                "during training, as BatchNorm does; in that case, rename the submodule",
+                "because distributed checkpoints omit a submodule of that name. That is harmless if its values never "
+                "change. If they do, as BatchNorm statistics may, rename the submodule",
                 ResumeWarning,
             )
 

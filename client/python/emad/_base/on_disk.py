@@ -24,7 +24,7 @@ _log = logging.getLogger("emad")
 _PATIENCE_SECONDS = 1.0  # How long close() waits. A full, read-only or missing disk fails within this time.
 _FIRST_POLL_SECONDS = 0.002
 _POLL_SECONDS = 0.5
-_ADVICE = "run 'emactl checkpoint' to retry now"
+_ADVICE = "Once the cause is fixed, run 'emactl checkpoint' to save at once"
 # These errors mean that the daemon is gone or is an older release.
 _NO_ANSWER = (Error, OSError, LookupError, ValueError)
 
@@ -99,7 +99,7 @@ class DiskCheck:
             return
         _causes_at_close.add(cause)
         last = "no step is on disk" if checkpoint["step"] is None else f"the last step on disk is {checkpoint['step']}"
-        text = "'%s': the EMA is not on disk (%s): %s. The daemon keeps it in memory and tries again; %s"
+        text = "'%s': the EMA is not on disk (%s): %s. The daemon keeps it in memory and tries again. %s"
         _log.warning(text, self._name, last, cause, _ADVICE)
 
     def _hand_over(self, unfinished: Mapping[str, Any]) -> None:

@@ -269,7 +269,7 @@ def _check_together(clients: Sequence[Connection], views: Sequence[View]) -> Non
         if mark.get("id") != marks[0].get("id"):
             raise ManifestError(
                 f"{client.url} has a different run of '{view.model}' than {clients[0].url}, so their shards do not "
-                "form one EMA. Check these addresses, or start a new run on all nodes with resume='never'"
+                "form one EMA. Check that both daemons belong to the same training job"
             )
         # Each start of a training job has its own "launch" id, so different ids mean that two jobs wrote the shards.
         # Skip shards that a resume has just restored: they already have the new job's id, while the other shards get it

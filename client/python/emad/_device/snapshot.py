@@ -70,9 +70,9 @@ def _log_one_queue() -> None:
     before it. The next forward pass is queued behind all of them, so it waits for nearly the whole copy.
     """
     _log.warning(
-        "with CUDA_DEVICE_MAX_CONNECTIONS=1 the weights cannot be fully copied in the background, so each EMA update "
-        'may delay the next training step, and every="auto" cannot detect that. If training is slow, update the '
-        "EMA less often, for example with every=10"
+        "EMA updates may slow training down, because with CUDA_DEVICE_MAX_CONNECTIONS=1 the weights cannot be fully "
+        'copied in the background. If they do, update less often, for example with every=10 (every="auto" cannot '
+        "detect this delay)"
     )
 
 

@@ -55,8 +55,8 @@ class LastVersion(NamedTuple):
                 if is_same or shown.get("provisional"):
                     if step < self.step or not is_same:
                         text = (
-                            f"the daemon has its updates only up to step {step} of {self.step}, so the values that "
-                            "you read lack the last updates"
+                            "the values that you read lack the last updates: the daemon has them only up to step "
+                            f"{step} of {self.step}"
                             if is_same
                             else "another job has since loaded other values under the same name, so you now read that "
                             "job's EMA"

@@ -192,7 +192,7 @@ class ModuleSource(WeightSource):
             raise ManifestError(
                 f"'{self.name}' cannot be resumed, because the parallelism seems to have changed: this rank's shard "
                 f"of the model has gained or lost '{name}'. Restart with the previous parallelism, or pass "
-                "resume='never' to start a new EMA"
+                "resume='never' to archive the stored EMA and start a new one"
             )
 
     def reset(self) -> None:

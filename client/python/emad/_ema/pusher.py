@@ -102,8 +102,8 @@ class Pusher:
             self._teacher_warning.warn(f"'{session.name}' {text}", UsageWarning)
         if every.value < before:
             text = (
-                "'%s': using every=%d instead of %d (steps per EMA update), because the decay schedule, or the way "
-                "this job uses the EMA, needs more frequent updates"
+                "'%s': using every=%d instead of %d, so the EMA is updated more often. Its decay schedule, or the "
+                "way this job uses it, requires that"
             )
             _log.warning(text, session.name, every.value, before)
         return every.value < before
@@ -492,8 +492,8 @@ class Pusher:
         """Turns background copies off, because something other than the optimizer changes the weights."""
         self.is_asynchronous = False
         warn(
-            f"'{self._session.name}': {error}; from now on update() copies the weights before it returns instead of "
-            "in the background",
+            f"'{self._session.name}': {error}. To avoid further skips, from now on update() copies the weights before "
+            "it returns",
             UsageWarning,
         )
 

@@ -160,8 +160,9 @@ def _refuse_single_stage(source: ModuleSource, options: Options) -> None:
     is_name_shared = is_single_stage and options.name and has_one_name(options.name)
     if is_name_shared:
         raise ValueError(
-            f"'{options.name}': this rank has only one stage of a DeepSpeed pipeline. Pass [engine.module] as the "
-            "model, also to update(), so that the stages of all ranks make one EMA"
+            f"'{options.name}': the EMA would cover only one stage of a DeepSpeed pipeline. Pass [engine.module], "
+            "with the brackets, as the model to the constructor and to update(). The stages of all ranks then make "
+            "one EMA"
         )
 
 

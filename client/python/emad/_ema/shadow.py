@@ -251,10 +251,10 @@ class ShadowModel:
             name = canonical_name(place.name)
             if name not in own or own[name].shape != place.raw().shape:
                 raise ManifestError(
-                    f"the EMA copy of the model (ema.ema) does not match the EMA '{source.name}': it has "
-                    f"{'a different' if name in own else 'no'} '{name}'. To change the architecture, change the "
-                    f"trained model instead of this copy, then create a new {source.owner} with name={source.name!r} "
-                    "and resume='adapt'"
+                    f"the EMA copy of the model (ema.ema) no longer matches the EMA '{source.name}': it has "
+                    f"{'a different' if name in own else 'no'} '{name}'. Change layers only in the trained model. "
+                    f"Then create a new {source.owner} with name={source.name!r} and resume='adapt', which keeps the "
+                    "EMA of the unchanged tensors"
                 )
         with self._as_trained(module):
             values = {self._session.options.profile: cpu_copy(source.seed_of(own))}

@@ -199,9 +199,9 @@ def stored(layout: Mapping[str, Any], carrier: Any, tensors: Iterable[Any]) -> M
         tensors = list(tensors)
         if attached(template, tensors) is None:
             warn(
-                "the EMA's update count may be wrong, because the tensors of this state were changed in place, as "
-                "torch.distributed.checkpoint.load() does in PyTorch 2.3. Pass the EMA itself instead of its "
-                "state_dict(), as in save({'ema': ema}, ...) and load({'ema': ema}, ...)",
+                "the EMA's update count may be wrong, because this state's tensors were changed in place "
+                "(torch.distributed.checkpoint does so in PyTorch 2.3). Pass the EMA itself instead of its "
+                "state_dict(), as in dcp.save({'ema': ema}, ...) and dcp.load({'ema': ema}, ...)",
                 UsageWarning,
             )
     return layout[KEY] if KEY in layout else attached(metadata_of(carrier), tensors)

@@ -183,8 +183,8 @@ def _mmengine_read(state: Mapping[str, Any]) -> Loaded | None:
         return None
     if not beside:
         raise ArgumentError(
-            "this mmengine checkpoint has the raw weights in 'ema_state_dict', but no EMA of them in 'state_dict': "
-            "choose the entry to load with key= (--key)"
+            "no EMA was found in this mmengine checkpoint. mmengine saves the EMA in 'state_dict' and the raw "
+            "weights in 'ema_state_dict', but here the two do not match. Choose the entry to load with key= (--key)"
         )
     return Loaded(named(beside), "mmengine", _first_count(other, ("steps", "n_averaged")))
 
@@ -281,13 +281,14 @@ def _mmcv_read(state: Mapping[str, Any]) -> Loaded | None:
     counts = [sum(int(value) for name, value in side.items() if name.endswith("num_batches_tracked")) for side in sides]
     if counts[0] == counts[1]:
         raise ArgumentError(
-            "the checkpoint holds each weight twice, as in 'conv.weight' and 'ema_conv_weight', and does not record "
-            "which is the EMA. If mmcv saved it at the end of an epoch, pass key='state_dict' (--key); otherwise "
-            "pass key='state_dict.ema_'"
+            "emad cannot tell which weights are the EMA: the checkpoint holds each weight twice, as in 'conv.weight' "
+            "and 'ema_conv_weight', and mmcv swaps the two after each epoch. To load the EMA, pass key='state_dict' "
+            "(--key) if it was saved at the end of an epoch, and otherwise key='state_dict.ema_'"
             + (
                 ""
                 if "state_dict" in state
-                else "; to use key=, first save the tensors again as torch.save({'state_dict': tensors}, FILE)"
+                else ". These keys do not work on a flat file like this one, so load its tensors into a dict, write "
+                "them with torch.save({'state_dict': tensors}, 'new.pt'), and use new.pt"
             )
         )
     meta = state.get("meta")
@@ -525,8 +526,9 @@ def _twice(tensors: Mapping[str, torch.Tensor]) -> str:
         own = prefix_of_weights(shapes_of(others), named(part)) if len(part) * _LEAST_PART >= len(tensors) else None
         if own is not None:
             return (
-                f"all tensors were loaded, but {len(part)} of them appear twice, as '{own}*' and '{prefix}*'. One set "
-                f"is probably the EMA of the other: pass strip='{prefix}' (--strip) to load only '{prefix}*'"
+                f"the result probably mixes raw and EMA weights: all tensors were loaded, but {len(part)} of them "
+                f"appear twice, as '{own}*' and '{prefix}*'. If '{prefix}*' is the EMA, pass strip='{prefix}' "
+                "(--strip) to load only those"
             )
     return ""
 

@@ -134,8 +134,8 @@ def _values_of(average: Loaded, name: str) -> Dict[str, float]:
         raise ArgumentError(str(error)) from error
     if found != name:
         raise ArgumentError(
-            f"exporting to '{name}' needs that library's kind of schedule, but this EMA's schedule is "
-            f"{average.schedule or 'unknown'}: pass schedule='{name}:decay=...' (--schedule)"
+            f"the EMA's schedule ({average.schedule or 'unknown'}) cannot be exported to '{name}': pass "
+            f"schedule='{name}:decay=...' (--schedule) with the decay that this library should continue with"
         )
     values = dict(_DEFAULTS[name])
     for pair in filter(None, keys.split(",")):
@@ -268,8 +268,8 @@ def _yolo_read(state: Mapping[str, Any], module: Optional[torch.nn.Module]) -> L
     weights = average.state_dict() if isinstance(average, torch.nn.Module) else average
     if not isinstance(weights, Mapping):
         raise ArgumentError(
-            "the checkpoint's 'ema' and 'model' are neither a module nor a state_dict, so it cannot be read as a "
-            "YOLO checkpoint: choose the entry with the weights with key= (--key)"
+            "this is not a YOLO checkpoint: its 'ema' and 'model' are neither a module nor a state_dict. Use key= "
+            "(--key) to name the entry that holds the weights"
         )
     count, calls = (None, None) if updates is None else counts_of(updates)
     return Loaded(named(weights), "yolo", count, schedule=_YOLO_SCHEDULE, calls=calls, assumed=_YOLO_SCHEDULE)

@@ -162,7 +162,8 @@ class Merge:
                 other.select("")
                 raise ManifestError(
                     f"'{other.path}' has no tensor '{name}': {advice}. It has {other.parts_text()}, and "
-                    f"'{newest.path}' has {newest.parts_text()}; to merge only one entry, pass key= (--key)"
+                    f"'{newest.path}' has {newest.parts_text()}. To merge only an entry that both have, name it with "
+                    "key= (--key)"
                 )
             are_real = found.dtype.is_real and tensor.dtype.is_real
             dtypes_fit = are_real or found.dtype == tensor.dtype
@@ -221,8 +222,9 @@ class Merge:
         """Returns warnings if the merged copy has conflicting tied weights, or stale metadata or master weights."""
         ties = ((names[0], other) for names in self._names_by_place().values() for other in names[1:])
         warnings = [
-            f"'{first}' and '{other}' are tied weights in the newest checkpoint but not in all of them, so both get "
-            f"the mean of '{first}'. To choose which entry of the checkpoint is averaged, pass key= (--key)"
+            f"'{other}' gets the mean of '{first}' instead of its own, because the two are tied weights in the newest "
+            "checkpoint, though not in all the others. If they belong to different entries, such as a model and its "
+            "EMA, merge only one entry with key= (--key)"
             for first, other in ties
             if any(one.tensors[first].blocks() != one.tensors[other].blocks() for one in self._checkpoints)
         ][:1]
@@ -230,15 +232,15 @@ class Merge:
         name = next((name for name in self.selection.tensors if name.startswith(prefixes)), None)
         if name is not None:
             warnings.append(
-                f"the merge has also averaged '{name}', which belongs to an EMA that emad saved. If you resume "
-                "training from the result, that EMA's update count and any additional EMAs (profiles=) may be reset. "
+                "resuming training from the result may reset the EMA's update count and any additional EMAs "
+                f"(profiles=), because the merge has also averaged '{name}', which belongs to an EMA that emad saved. "
                 "To avoid that, select only the model's weights with key= (--key)"
             )
         if self._newest.is_deepspeed:
             warnings.append(
-                "DeepSpeed keeps master weights with the optimizer, and they were not averaged. Load the result with "
-                "load_checkpoint(..., load_module_only=True). Other ways, such as load_optimizer_states=False or "
-                "zero_to_fp32.py, give you the newest checkpoint's weights instead of the average"
+                "load the result with DeepSpeed's load_checkpoint(..., load_module_only=True). The optimizer's "
+                "master weights were not averaged, so load_optimizer_states=False or zero_to_fp32.py would give you "
+                "the newest checkpoint's weights instead of the average"
             )
         elif self._newest.has_master_weights:
             warnings.append(

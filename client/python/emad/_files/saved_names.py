@@ -54,8 +54,8 @@ def convert(path: Path, model: torch.nn.Module, checkpoint: Path | None = None) 
     if None in recipes.values():
         text = "To convert them, load the directory with from_pretrained(), and call save_pretrained()"
         warn(
-            f"{path} may not load in inference engines: it uses the in-memory tensor layout of "
-            f"{type(model).__name__}, because emad cannot convert the tensors as save_pretrained() does. {text}",
+            f"{path} may not load in inference engines, because emad cannot convert the tensors of "
+            f"{type(model).__name__} to the layout that save_pretrained() writes. {text}",
             ModelWarning,
         )
         return

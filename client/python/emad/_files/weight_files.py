@@ -75,8 +75,8 @@ def _check_index(path: Path, weight_map: Mapping[str, str], files: list[Path]) -
         absent = sorted(listed - _names_in(file)) if file.suffix == ".safetensors" else []
         if absent:
             raise ArgumentError(
-                f"'{path}' says that '{absent[0]}' is in {file.name}, which lacks {len(absent)} of {len(listed)} "
-                f"tensors: download both files again, or pass '{file}' to load only its tensors"
+                f"{file.name} lacks {len(absent)} of {len(listed)} tensors that the index '{path}' lists for it, such "
+                f"as '{absent[0]}'. Download both files again, or pass '{file}' to load only its tensors"
             )
 
 
@@ -99,7 +99,8 @@ def weights_in(folder: Path) -> list[Path]:
     pickles = [name for name in sorted(_names(folder)) if _PICKLE.fullmatch(name) and is_called_average(name)]
     if pickles:
         raise ArgumentError(
-            f"'{folder}' has {', '.join(pickles)}, which may be the EMA: name one of {', '.join(pickles + models)}"
+            f"'{folder}' has {', '.join(pickles)}, which may be the EMA, beside the model's weights. To choose the "
+            f"file to load, name one of {', '.join(pickles + models)}"
         )
     if any(map(_FURTHER_MODEL.fullmatch, models)):
         raise ArgumentError(

@@ -93,9 +93,9 @@ class ReplicaCheck:
         if rendezvous.ask(differences, _ANSWER_SECONDS):
             self._next, self._is_result_pending = 0, False
             warn(
-                f"the ranks that share '{name}' have different values in parameters of the same name. Only one rank's "
-                "values are averaged, and all ranks read those. If the ranks hold different shards or models, give "
-                "each rank's EMA its own name=, and omit group=",
+                f"the EMA '{name}' averages only one rank's weights, but the ranks that share it have different "
+                "values in parameters of the same name. If the ranks hold different shards or models, give each "
+                "rank's EMA its own name=, and omit group=",
                 ModelWarning,
             )
 

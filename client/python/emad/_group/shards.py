@@ -448,9 +448,9 @@ class ShardPlaces:
             names = [name for name in mine if name in other and mine[name][0] != other[name][0]]
             if names and all(mine[name][1] == other[name][1] for name in names):
                 raise ManifestError(
-                    f"several ranks have loaded one rank's shard of '{names[0]}'. Each rank must save and load its "
-                    "own state_dict(), in a file of its own, because torch.distributed.checkpoint keeps only one "
-                    "rank's copy"
+                    f"several ranks have loaded one rank's shard of '{names[0]}', probably because "
+                    "torch.distributed.checkpoint saved only that rank's copy. Save and load each rank's "
+                    "ema.state_dict() in a file of its own"
                 )
 
     def _gathered(self, state: Mapping[str, torch.Tensor]) -> dict[str, list[torch.Tensor]]:

@@ -153,7 +153,9 @@ def _former(url: str, timeout: float | None) -> Client:
         return Client(url, timeout)
     except AwayError as error:
         host = urlsplit(url).hostname or "its host"
-        text = f"{error}. If it was your own daemon, `emactl start` on {host} restarts it with its EMAs"
+        text = (
+            f"{error}. Unless that daemon is a system service, run `emactl start` on {host} to restart it with its EMAs"
+        )
         raise error_from(error.code, error.name, text, error.reason) from None
 
 

@@ -133,8 +133,8 @@ def sources_of(plan: Plan, nodes: Mapping[int, Node], model: str) -> dict[int, A
         group = {number: average for number, average in group.items() if average.step == latest}
     if not group:
         raise LostError(
-            f"an earlier job was interrupted while it resharded '{model}' for other nodes, and the daemons that held "
-            "the old shards are gone"
+            f"this job's nodes have only an incomplete copy of '{model}', because an earlier job was interrupted "
+            "while it moved the EMA here from other nodes"
         )
     marks = [average.mark for average in group.values()]
     count = max(mark.get("nodes", 1) for mark in marks)
@@ -145,7 +145,7 @@ def sources_of(plan: Plan, nodes: Mapping[int, Node], model: str) -> dict[int, A
         gap = min(_held_tensors(nodes) - _tensors_of(group.values()), default=None)
     if gap is None:
         return group
-    which = f"node {missing[0]} of the {count} that averaged it" if missing else "one of the nodes that averaged it"
+    which = (f"node {missing[0]} of the {count} that ran the earlier job") if missing else ("a node of the earlier job")
     lost = [plan.node_of(number) for number, node in nodes.items() if node.average is None and number >= 0]
     raise LostError(
         f"no daemon of this job has the EMA's shard {gap}, which was stored on {which}. Either that node is not in "

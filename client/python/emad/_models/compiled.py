@@ -31,8 +31,8 @@ if hasattr(_compiler, "is_exporting") and torch.__version__ < (2, 13):
     is_exporting = _compiler.assume_constant_result(lambda: _compiler.is_exporting())
 
 _REASON = (
-    "this call talks to emad's daemon, so torch.compile cannot trace it. To compile the EMA copy of the model as one "
-    "graph, compile a copy of it: copy.deepcopy(ema.ema)"
+    "this call talks to emad's daemon, so torch.compile cannot trace it. To get a single graph, compile "
+    "copy.deepcopy(ema.ema), which has the EMA's current values and is not updated"
 )
 
 

@@ -20,7 +20,7 @@ from .members import parameters_in
 from .modes import all_modules
 
 _CAUSE = "With overlap_param_gather=True, Megatron gathers the new parameters only in the next forward pass"
-_SYNC = "start_param_sync(force_sync=True) of each DistributedDataParallel"
+_SYNC = "start_param_sync(force_sync=True) on each DistributedDataParallel module"
 
 
 class ParamGather:
@@ -43,8 +43,8 @@ def check_gathered(parameters: Iterable[torch.Tensor]) -> None:
     """Raises ArgumentError if an all-gather is pending, because swapping in the EMA would then alter training."""
     if any(map(_is_pending, _overlapping(parameters))):
         raise ArgumentError(
-            f"{_CAUSE}, so swapping the EMA in now would corrupt the weights being trained. First call {_SYNC}, or "
-            "disable_forward_pre_hook() as Megatron's own evaluation does"
+            f"swapping the EMA in now would corrupt the weights being trained, so it was refused. {_CAUSE}. First "
+            f"call {_SYNC}, or disable_forward_pre_hook() as Megatron's own evaluation does"
         )
 
 

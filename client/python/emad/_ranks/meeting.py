@@ -101,9 +101,9 @@ class Meeting:
         except RuntimeError as error:
             raise RuntimeError(
                 "the EMA needs all ranks, and PyTorch has given up waiting for "
-                f"{_named(lambda: self._missing_at(call))}. Restart the training on hosts that can reach each other "
-                "(torchrun does so with --max-restarts), and the EMA will resume. To wait longer, raise the timeout "
-                f"of init_process_group. PyTorch's error: {error}"
+                f"{_named(lambda: self._missing_at(call))}. If a host is lost, restart the training without it "
+                "(torchrun does so with --max-restarts). If it is only slow, raise the timeout of "
+                f"init_process_group. PyTorch's error: {error}"
             ) from error
 
     def await_all(self, what: str, step: int, seconds: float, is_renewed: bool = True) -> None:
@@ -149,8 +149,8 @@ class Meeting:
             if answer == b"late":
                 trouble = f"{_named(lambda: self._missing_at(call))} did not make this call within {seconds:g} s"
         raise TimeoutError(
-            f"{what} needs all {len(self._names)} ranks when several nodes average a model together, and {trouble}. "
-            "If a host is lost, start the training again without it: torchrun does so with --max-restarts"
+            f"{what} needs all {len(self._names)} ranks, but {trouble}. Check that every rank makes this call. If a "
+            "host is lost, start the training again without it (torchrun does so with --max-restarts)"
         )
 
     def _decided(self, call: str, patience: Patience) -> bytes:

@@ -216,9 +216,9 @@ def whole_of(tensor: Any) -> torch.Tensor:
             parts = transfer.share(parts, tensor.device_mesh.get_group(dimension), lambda _: True)
     if sum(math.prod(extent) for _, extent in {(box.offset, box.extent) for box, _ in parts}) < math.prod(shape):
         raise ManifestError(
-            f"the state_dicts that the ranks loaded cover only a part of a tensor of shape {list(shape)}, perhaps "
-            "because every rank loaded the same rank's file. Save the state with torch.distributed.checkpoint, or in "
-            "a file for each rank"
+            f"a tensor of shape {list(shape)} cannot be restored, because the ranks' loaded state_dicts cover only a "
+            "part of it. Perhaps every rank loaded the same rank's file. Save the state with "
+            "torch.distributed.checkpoint, or in a file for each rank"
         )
     whole = torch.empty(shape, dtype=own.dtype, device="cpu")
     put_together(whole, [(box, to_cpu(values)) for box, values in parts])

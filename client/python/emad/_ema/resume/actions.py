@@ -385,7 +385,8 @@ class Actions:
             except Error as error:
                 advice = f"{rollback_command(session.name, run)} restores it later"
                 text = (
-                    f"the loaded checkpoint belongs to an archived run, which cannot be restored now: {error}. {advice}"
+                    f"the loaded checkpoint belongs to an archived run, which cannot be restored now: {error}. That "
+                    f"run stays archived, and {advice}"
                 )
                 warn(f"'{session.name}': {text}", ResumeWarning)
                 return False

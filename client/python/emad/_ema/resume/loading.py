@@ -22,11 +22,12 @@ T = TypeVar("T")
 
 _NOT_FINITE = "holds NaN or infinity"
 _WITHOUT_FILES = (
-    "If the parallelism has changed, pass resume='adapt' and skip ema.load_state_dict(): the EMA then resumes from "
-    "the daemon, which has it for the whole model"
+    "If the parallelism has changed, pass resume='adapt' and skip ema.load_state_dict(). The daemon has the EMA of "
+    "the whole model, and the job then resumes from that"
 )
 _SAME_PARALLELISM = (
-    "Resume with the same parallelism as before. Changing it works only if all ranks gave the EMA the same name="
+    "Resume with the same parallelism as before. To be able to change it in future runs, give the EMA the same name= "
+    "on all ranks"
 )
 
 
@@ -131,8 +132,8 @@ def _seed_of(session: Session, state: State, profile: str, values: Tensors, is_c
         is_unplaced = source.placement and not state.placement
         if lacking and is_unplaced:
             raise StateError(
-                f"the loaded state has no values for '{lacking[0]}', and does not record which of the model's layers "
-                "it covers: load it with the parallelism that saved it"
+                f"the loaded state has no values for '{lacking[0]}', and may hold another rank's layers: load it with "
+                "the parallelism that saved it"
             )
         requires_all = state.is_strict and session.options.resume != "adapt"
         if lacking and requires_all:

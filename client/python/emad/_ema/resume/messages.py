@@ -13,12 +13,13 @@ _log = logging.getLogger("emad")
 
 EXACT = "For an exact resume, save ema.state_dict() in your checkpoint and restore it with ema.load_state_dict()"
 _LATE = (
-    "If you meant to start averaging late, create the EMA before training, with a schedule such as 'yolo:begin=1000'"
+    "To start averaging late on purpose, create the EMA before training, with schedule='yolo:begin=1000' for a start "
+    "at step 1000"
 )
-_WAYS_OUT = "Pass resume='must' to continue the stored run, or resume='never' to start a new one"
+_WAYS_OUT = "Pass resume='must' to continue the stored run, or resume='never' to archive it and start a new one"
 READ = (
-    "This EMA was read before its first update, and returned the values and update count of a stored run that may "
-    f"belong to another job. {_WAYS_OUT}"
+    "The values and update count that you just read may belong to another job. This EMA was read before its first "
+    f"update, so they came from the run already stored under its name. {_WAYS_OUT}"
 )
 RAW = (
     "This EMA was read before its first update, and returned the model's raw weights instead of the stored EMA. If "
@@ -30,12 +31,12 @@ NOT_COMPARED = (
 )
 FLUSHED_ALONE = "Other processes do not see the loaded state yet. After load_state_dict(), call flush() on all ranks"
 OUT_OF_REACH = (
-    "Rank 0 has loaded a state_dict that this rank cannot read, because they share no memory. Load the state on all "
-    "ranks, or call flush() on rank 0"
+    "This rank cannot read the state_dict that rank 0 has loaded, because the two ranks share no memory. Load the "
+    "state on all ranks, or call flush() on rank 0 to send it to the daemon"
 )
 OTHER_TENSORS = (
     "the model has other tensors than the stored run. Pass resume='adapt' to keep the EMA of the tensors that match, "
-    "or resume='never' to start a new run"
+    "or resume='never' to archive that run and start a new one"
 )
 _RERUN = (
     "This process has trained an EMA with the same name= before. The new EMA continues it from step {} instead of "
@@ -43,20 +44,23 @@ _RERUN = (
 )
 
 _NEW_RUN = {
-    Reason.MISMATCH: "the model has other tensors than the existing run; resume='adapt' keeps the matching ones",
+    Reason.MISMATCH: (
+        "the model has other tensors than the existing run (resume='adapt' would have kept the EMA of the matching "
+        "ones)"
+    ),
     Reason.INITIAL_WEIGHTS: "the model has the initial weights of the existing run, so training seems to start over",
     Reason.OTHER_WEIGHTS: "the weights do not match the existing run",
     Reason.SIMILAR_WEIGHTS: "the weights only resemble the existing run, and match none of its steps exactly",
     Reason.FRESH_OPTIMIZER: (
-        "the weights are from the middle of a stored run, but no optimizer state was loaded, so this looks like "
-        "fine-tuning and not like a resume"
+        "this looks like fine-tuning, because the weights are from the middle of a stored run and no optimizer state "
+        "was loaded"
     ),
     Reason.UNKNOWN_WEIGHTS: (
-        "the weights only resemble the existing run, and that run has no saved EMA from this step or earlier"
+        "the existing run has similar weights, but no saved EMA from this step or earlier to resume from"
     ),
     Reason.UNTRACKED: (
-        "the weights do not resemble the existing run (an exact comparison is impossible: the run was imported or "
-        "has no checksums)"
+        "the weights do not resemble the existing run (judged approximately, because that run was imported or has no "
+        "checksums)"
     ),
 }
 
@@ -68,7 +72,7 @@ def of_read(facts: Facts, decision: Decision) -> str:
 
 def of_lacking(facts: Facts, decision: Decision, profiles: list[str]) -> str:
     is_kept = decision.action is not Action.START_NEW and not facts.replaces
-    stored = "keep their values in the daemon if it has any, and otherwise " if is_kept else ""
+    stored = ("resume from the daemon's copy if there is one, and otherwise ") if is_kept else ""
     return (
         f"the loaded state lacks the profiles {profiles} (additional EMAs from profiles=). They {stored}start from "
         f"the main EMA's values. {EXACT}"
@@ -78,8 +82,9 @@ def of_lacking(facts: Facts, decision: Decision, profiles: list[str]) -> str:
 def of_loss(name: str, loss: str) -> str:
     """Returns the error for resume="must" if the nodes have no complete EMA."""
     return (
-        f"the EMA '{name}' cannot be resumed: {loss}. Pass the URLs of the daemons that held it as former_urls=, or "
-        "leave out resume='must' and load a saved state on all ranks with ema.load_state_dict(state)"
+        f"the EMA '{name}' cannot be resumed: {loss}. If nodes have left the job, pass their daemons' URLs as "
+        "former_urls=. To resume from your own checkpoint instead, leave out resume='must' and call "
+        "ema.load_state_dict(state) on all ranks"
     )
 
 
@@ -89,7 +94,7 @@ def rollback_command(name: str, run: str | None) -> str:
     The command selects the run by id, because `emactl rollback --aside` restores whichever run was archived last.
     """
     command = f"`emactl rollback {shlex.quote(name)} --run {run or 'ID'}`"
-    return command if run else f"{command}, with its id from `emactl history {shlex.quote(name)}`,"
+    return command if run else (f"{command} (find the ID with `emactl history {shlex.quote(name)}`)")
 
 
 def report(name: str, facts: Facts, decision: Decision, cause: str, archived_run: Callable[[], str | None]) -> bool:
@@ -124,7 +129,8 @@ def report(name: str, facts: Facts, decision: Decision, cause: str, archived_run
     elif reason is Reason.SHARD_LOST:
         is_exact = False
         text = (
-            f"A new EMA starts, because the stored one cannot be resumed: {facts.loss}. Its shards are archived, and "
+            f"A new EMA starts, because the stored one cannot be resumed: {facts.loss}. The remaining shards are "
+            "archived, and "
         )
         text += f"{rollback_command(name, None)} restores them if you run it on each node. {EXACT}"
     elif reason is Reason.NO_RUN and updates and facts.loaded is not None and facts.loaded.is_resumed:
@@ -162,8 +168,8 @@ def report(name: str, facts: Facts, decision: Decision, cause: str, archived_run
         )
     elif reason is Reason.UNTRACKED:
         text = (
-            f"Resuming the EMA at step {updates}, because the weights resemble the run (an exact comparison is "
-            "impossible: the run was imported or has no checksums)"
+            f"Resuming the EMA at step {updates}, because the weights resemble the run (judged approximately, because "
+            "that run was imported or has no checksums)"
         )
     elif reason is Reason.ASKED and is_auto_resume:
         text = f"Resuming the EMA at step {updates}; resume='never' starts a new one"
@@ -181,8 +187,8 @@ def report(name: str, facts: Facts, decision: Decision, cause: str, archived_run
             text += f". {previous()}"
         if reason is Reason.PROBABLY_OWN_STATE:
             text += (
-                ". The loaded state does not record which run saved it, so emad treats it as a checkpoint of the "
-                "current run, and keeps the scores recorded up to that step"
+                ". The state does not record which run saved it, so emad assumes the current run, and keeps that "
+                "run's scores up to this step"
             )
     elif reason is Reason.OTHER_STATE:
         text = f"The loaded EMA (step {updates}) comes from another run. {previous()}, with its scores"

@@ -171,7 +171,7 @@ def _leave(client: Client, name: str, run: str, rank: int, leave: Callable[[], N
                 _log.warning(text, name, step, extra={"reason": "undone"})
     except Error as error:
         text = (
-            "'%s': This job archived the earlier run and then made no update. Restoring that run failed: %s. %s "
-            "restores it"
+            "'%s': The earlier run is safe, but still archived. This job archived it, made no update, and could not "
+            "put it back: %s. %s restores it"
         )
         _log.warning(text, name, error, rollback_command(name, note.run), extra={"reason": "not_undone"})

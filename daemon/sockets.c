@@ -217,7 +217,7 @@ void sockets_open(struct daemon *daemon)
 	daemon->error = service_recovery_error(daemon->service);
 	if (daemon->error)
 		reason_set(daemon->reason, daemon->error,
-		           "%s to recover every model from its checkpoints: nothing was changed on disk; %s, and "
+		           "%s to recover every model from its checkpoints. The checkpoints are unchanged: %s, and "
 		           "restart the daemon",
 		           daemon->error == -ENOMEM ? "not enough memory" : "too few file descriptors",
 		           daemon->error == -ENOMEM ? "free some memory" : "raise LimitNOFILE= of the unit (in a shell ulimit "

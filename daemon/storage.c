@@ -19,7 +19,7 @@ static void lacks_log(struct daemon *daemon)
 	char lacks[400];
 
 	filesystem_describe(filesystem, lacks, sizeof lacks);
-	reason_set(&line, 0, "the file system of the state directory (%s) %s: checkpoints are still written",
+	reason_set(&line, 0, "the file system of the state directory (%s) %s. Checkpoints are still written",
 		   filesystem->type, lacks);
 	if (filesystem->lacks)
 		daemon_log_say(&daemon->daemon_log, is_serious ? EVENT_WARNING : EVENT_NOTICE, line.text);

@@ -143,9 +143,9 @@ static int notifier_start(struct daemon *daemon, struct reason *reason)
 	if (!daemon->segments_dir[0] && systemd_lacks_store())
 		daemon_log_say(
 			&daemon->daemon_log, EVENT_WARNING,
-			"the service manager offers no fd store to keep the EMAs in memory, so a crash or a restart "
-			"loses all updates since the last checkpoint: set FileDescriptorStoreMax= in a systemd unit, "
-			"or use --segments-dir");
+			"a crash or a restart of the daemon loses all EMA updates since the last checkpoint, because "
+			"the service manager offers no fd store to keep its memory. Set FileDescriptorStoreMax= in a "
+			"systemd unit, or use --segments-dir");
 	return code ? reason_set(reason, code, "cannot create the thread that notifies systemd: %s: %s", strerror(-code), thread_room_hint()) : 0;
 }
 
@@ -241,7 +241,7 @@ void threads_stop(struct daemon *daemon, uint32_t timeout_ms)
 		storage_close(daemon);
 	} else {
 		daemon_log_say(&daemon->daemon_log, EVENT_WARNING,
-		               "the disk does not answer: the daemon exits, and a file is left half-written; check "
-		               "the file system of the state directory");
+		               "the disk does not answer, so the daemon exits without finishing a write, and the "
+		               "latest updates may be missing on disk. Check the file system of the state directory");
 	}
 }

@@ -85,8 +85,8 @@ static void on_drain(uv_timer_t *timer)
 		return;
 	}
 	daemon_log_say(&daemon->daemon_log, EVENT_WARNING,
-	               "stop-timeout= expired before all queued updates were applied and checkpointed: the latest "
-	               "updates may be lost; raise stop-timeout= in emad.conf");
+	               "the latest updates may be lost, because stop-timeout= expired before the daemon had applied "
+	               "and saved them. Raise stop-timeout= in emad.conf");
 	uv_stop(&daemon->loop);
 }
 

@@ -51,9 +51,9 @@ bool descriptors_fit(const struct config *config, struct settings *settings, str
 		return false;
 	(void)reason_set(reason, 0,
 	                 "the limit on open files is %" PRIu64 ", but %" PRIu64 " are needed for "
-	                 "segments-max=%" PRIu64 " and connections-max=%" PRIu64 ", which are reduced to %" PRIu64 " "
-	                 "and %" PRIu64 "; raise LimitNOFILE= of the unit (docker run --ulimit nofile=%" PRIu64 "; in "
-	                 "a shell ulimit -Hn), or lower those settings",
+	                 "segments-max=%" PRIu64 " and connections-max=%" PRIu64 ". The daemon runs with these "
+	                 "reduced to %" PRIu64 " and %" PRIu64 ". Raise LimitNOFILE= of the unit (docker run "
+	                 "--ulimit nofile=%" PRIu64 "; in a shell ulimit -Hn), or lower those settings",
 	                 (uint64_t)limit.rlim_cur, needed, segments_set, connections_set, settings->segment_count_max, connections, needed);
 	return true;
 }

@@ -30,8 +30,8 @@ static int mount_check(const struct state_directory *state, struct reason *reaso
 		return 0;
 	return reason_set(reason, -ENODEV,
 			  "checkpoints cannot be read or written, because '%.200s' is not mounted ('checkpoints' is "
-			  "missing): mount it again, or create the state directory and restart the daemon to "
-			  "continue without the earlier checkpoints",
+			  "missing). Mount it again. To continue without the earlier checkpoints instead, create the "
+			  "state directory and restart the daemon",
 			  state->filesystem.mount_point);
 }
 

@@ -292,8 +292,8 @@ static int stranger_main(const char *socket_directory)
 	status = wire_call(&wire, &attach, NULL, 0, TIMEOUT_MS);
 	(void)text_copy(wire.reply.error, error, sizeof(error));
 	told = status == -EACCES && wire.passed < 0 &&
-	       strstr(error, "a trainer of uid 65534 cannot use a daemon of uid 0") &&
-	       strstr(error, "Run both as the same user");
+	       strstr(error, "this trainer (uid 65534) must run as the daemon's user (uid 0)") &&
+	       strstr(error, "To serve other users, run the daemon as");
 	if (!told)
 		fprintf(stderr, "attach: %d: %s\n", status, error);
 	wire_close(&wire);

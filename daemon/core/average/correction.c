@@ -62,9 +62,9 @@ int corrections_check(const struct profile *profiles, uint32_t count, struct rea
 			            correction_needs(profiles[q].name, &profiles[p]);
 		if (!is_needed)
 			return reason_set(reason, STATUS_EPROFILE,
-			                  "profile '%s': part= is reserved for the daemon: remove it from the "
-			                  "schedule. To read a bias-corrected EMA's uncorrected average or initial "
-			                  "weights, use the profiles NAME-average and NAME-start",
+			                  "profile '%s': remove part= from the schedule, because only the daemon may "
+			                  "set it. With bias correction, read the uncorrected EMA as NAME-average "
+			                  "and the initial weights as NAME-start",
 			                  profiles[p].name);
 	}
 	return 0;
@@ -87,10 +87,10 @@ int corrections_complete(struct profile *profiles, uint32_t *count, struct reaso
 
 			if (!code && used == PROFILE_COUNT_MAX)
 				code = reason_set(reason, STATUS_ELIMIT,
-				                  "bias correction needs an extra EMA, '%s', for the EMA '%s', which "
-				                  "would exceed the limit of %d profiles: use fewer profiles (EMAs "
-				                  "of one model)",
-				                  derived.name, profiles[p].name, PROFILE_COUNT_MAX);
+				                  "too many EMAs: the bias correction of '%s' needs the extra EMA "
+				                  "'%s', but a model has a limit of %d profiles (EMAs). Use fewer "
+				                  "profiles",
+				                  profiles[p].name, derived.name, PROFILE_COUNT_MAX);
 			if (!code && profile_find(profiles, used, derived.name) >= 0)
 				code = reason_set(reason, STATUS_EPROFILE,
 				                  "profile '%s' needs the name '%s' for a second EMA that emad adds "

@@ -93,8 +93,8 @@ static int models_check(const struct service *service, uint64_t count, struct re
 	if (count < most)
 		return 0;
 	return reason_set(reason, STATUS_ELIMIT,
-	                  "there are %" PRIu64 " models, and the limit is %" PRIu64 " (models-max): remove one with "
-	                  "'emactl remove MODEL', or raise models-max",
+	                  "there are %" PRIu64 " models, and the limit is %" PRIu64 " (models-max). Delete one that "
+	                  "you no longer need with 'emactl remove MODEL', or raise models-max",
 	                  count, most);
 }
 
@@ -120,8 +120,8 @@ static int memory_check(const struct service *service, const struct model *model
 		return 0;
 	return reason_set(reason, STATUS_EMEMORY,
 	                  "model '%s' needs %" PRIu64 " bytes (its weights have %" PRIu64 "%s), but only %" PRIu64 " "
-	                  "of %" PRIu64 " (memory-max) are left: remove a model with 'emactl remove MODEL', or raise "
-	                  "memory-max",
+	                  "of %" PRIu64 " (memory-max) are left. Delete a model that you no longer need with 'emactl "
+	                  "remove MODEL', or raise memory-max",
 	                  model->name, needed, model->payload_bytes,
 	                  model->profile_change.geometry ? ", and its previous EMA is still in memory" : "",
 	                  most > used ? most - used : 0, most);
@@ -137,7 +137,7 @@ static int owner_memory_check(const struct service *service, const struct model 
 	owner_text(owner_of_memory(model), owner);
 	return reason_set(reason, STATUS_EMEMORY,
 	                  "model '%s' needs %" PRIu64 " bytes, but only %" PRIu64 " of %" PRIu64 " "
-	                  "(memory-max-per-user) are left for %s: remove one of that user's models with 'emactl "
+	                  "(memory-max-per-user) are left for %s. Delete an unneeded model of that user with 'emactl "
 	                  "remove MODEL', or ask an administrator to raise the limit",
 	                  model->name, needed, most > used ? most - used : 0, most, owner);
 }
@@ -150,17 +150,17 @@ static int segments_check(const struct service *service, const struct model *mod
 		return 0;
 	if (service->settings.open_file_count_max > 0)
 		return reason_set(reason, STATUS_ELIMIT,
-		                  "model '%s' needs %" PRIu64 " shared memory segments, but only %" PRIu64 " of "
-		                  "%" PRIu64 " are left, because the daemon may open only %" PRIu64 " files: raise "
-		                  "LimitNOFILE= of its unit (docker run --ulimit nofile=N; in a shell ulimit -Hn), "
-		                  "and restart it",
+		                  "the daemon's limit on open files is too low: model '%s' needs %" PRIu64 " shared "
+		                  "memory segments, but only %" PRIu64 " of %" PRIu64 " are left with %" PRIu64 " "
+		                  "files. Raise LimitNOFILE= of its unit (docker run --ulimit nofile=N; in a shell "
+		                  "ulimit -Hn), and restart the daemon",
 		                  model->name, needed, most > used ? most - used : 0, most,
 		                  service->settings.open_file_count_max);
 	return reason_set(reason, STATUS_ELIMIT,
 	                  "model '%s' needs %" PRIu64 " shared memory segments (for %" PRIu32 " copies of its EMA "
-	                  "and %" PRIu32 " ranks%s), but only %" PRIu64 " of %" PRIu64 " (segments-max) are left: "
-	                  "remove a model with 'emactl remove MODEL', or raise segments-max (under systemd it is at "
-	                  "most 7168)",
+	                  "and %" PRIu32 " ranks%s), but only %" PRIu64 " of %" PRIu64 " (segments-max) are left. "
+	                  "Delete a model that you no longer need with 'emactl remove MODEL', or raise segments-max "
+	                  "(under systemd it is at most 7168)",
 	                  model->name, needed, model->slot_count, model->world,
 	                  model->profile_change.geometry ? ", plus its previous EMA" : "", most > used ? most - used : 0, most);
 }

@@ -87,7 +87,7 @@ int share_take(struct share *share, enum share_kind kind, uint64_t amount, uint6
 	char who[64], more[48] = "";
 
 	if (amount > 1)
-		snprintf(more, sizeof more, ", %" PRIu64 " more do not fit", amount);
+		snprintf(more, sizeof more, ", with no room for %" PRIu64 " more", amount);
 	if (all > open || amount > open - all)
 		return reason_set(reason, STATUS_EBUSY,
 		                  "the daemon is busy: %" PRIu64 " %s %s already, and the limit is %" PRIu64 " "

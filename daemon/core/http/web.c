@@ -261,8 +261,8 @@ static int part_check(struct call *call, const char *model, const struct model_f
 		return 0;
 	return reason_set(
 		&call->reason, STATUS_EMANIFEST,
-		"this daemon has only a shard of '%s' (node %" PRIu32 " of %" PRIu32 "): to read the whole model, "
-		"pass all nodes' daemons to emad.Client([URL, URL]) in Python; to download only this shard, add "
+		"this daemon has only a shard of '%s' (node %" PRIu32 " of %" PRIu32 "). To read the whole model, "
+		"pass all nodes' daemons to emad.Client([URL, URL]) in Python. To download only this shard, add "
 		"?part=1",
 		model, node, count);
 }

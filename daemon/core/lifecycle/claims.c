@@ -190,8 +190,8 @@ static void claim_lose(struct service *service, struct name_claim *claim, const 
 		return;
 	state_set(claim, NAME_LOST);
 	service_event(service, EVENT_ERROR, claim->name, STATUS_EBUSY,
-		      "%s: a daemon on %s has taken over the name of this model, so this daemon no longer saves the "
-		      "model to disk; give each job its own name=",
+		      "%s: this EMA is no longer saved to disk, because a daemon on %s has taken over the name. Give "
+		      "each job its own name=",
 		      claim->name, job->holder.node[0] ? job->holder.node : "another node");
 	/* A checkpoint that fails is what warns the trainer. */
 	for (struct model *model = models_of(service, claim); model; model = LIST_NEXT(model, name_link)) {
@@ -366,9 +366,9 @@ static int writer_admit(struct call *call, struct name_claim *claim, uint64_t pa
 	if (claim->is_stuck)
 		return reason_set(
 			&call->reason, STATUS_EBUSY,
-			"the daemon on %s has died while it was using the name '%s', and its lock file in "
+			"the name '%s' is still locked by the daemon on %s, which has died. Its lock file in "
 			"%.200s/claims cannot be removed: check the permissions there, the free space and your quota",
-			claim->holder.node, claim->name, call->service->facts.state_dir);
+			claim->name, claim->holder.node, call->service->facts.state_dir);
 	/* A holder that was alive may have died since. */
 	if (!call->expired && (claim->alive_ms == 0 || now_ms < claim->alive_ms + patience_ms ||
 			       now_ms > claim->beat_ms + CLAIM_RENEW_MS))

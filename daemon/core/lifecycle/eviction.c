@@ -99,7 +99,8 @@ static void discard(struct service *service, struct model *model, const struct m
 	if (versions_newest(&model->versions) && model->checkpoint.owns && catalog_note_saved(service, model) != 0)
 		return;
 	service_event_about(service, &about,
-	                    "%s: removed to make room for '%s': %s, its trainer has exited, and it has no readers",
+	                    "%s: removed from memory to make room for '%s': %s, its trainer has exited, and it has "
+	                    "no readers",
 	                    model->name, applicant->name,
 	                    versions_newest(&model->versions) ? "it is unnamed" : "it has no updates");
 	unload(service, model);
@@ -142,8 +143,8 @@ static void verified(struct service *service, const struct instant *now, struct 
 	if (job->status != 0 && claims_is_released(service, model->name)) {
 		/* Another daemon may have continued or removed the run, so this copy must not be written. */
 		service_event(service, EVENT_WARNING, model->name, job->status,
-			      "%s: its checkpoint of step %" PRIu64 " is missing, so the model is removed from memory "
-			      "too: %s",
+			      "%s: this daemon has discarded its copy of the EMA, because another node may have "
+			      "continued or removed the run. Its checkpoint of step %" PRIu64 " is missing: %s",
 			      model->name, job->checkpoint.step, store_job_message(job));
 		service_remove(service, model);
 	} else if (job->status != 0) {

@@ -363,9 +363,9 @@ int loader_check(const struct service *service, const char *name, struct reason 
 	if (!unloaded.exists)
 		return !why[0] ? 0
 			       : reason_set(reason, STATUS_EBUSY,
-					    "cannot check whether model '%s' is on disk: %.300s; the daemon tries "
-					    "again, and no new run replaces it meanwhile. Check the state directory "
-					    "and its disk",
+					    "cannot check whether model '%s' is on disk: %.300s. No stored run is "
+					    "replaced while the daemon tries again. Check the state directory and "
+					    "its disk",
 					    name, why);
 	switch (unloaded.error) {
 	case LOAD_NO_ROOM:
@@ -377,8 +377,8 @@ int loader_check(const struct service *service, const char *name, struct reason 
 				  name, why);
 	case LOAD_FOREIGN:
 		return reason_set(reason, STATUS_EEXISTS,
-				  "model '%s' is on disk, but this emad cannot load it: %.300s; resume=never starts a "
-				  "new run",
+				  "model '%s' is on disk, but this emad cannot load it: %.300s. To train without "
+				  "that EMA, pass resume=never, which starts a new run",
 				  name, why);
 	case LOAD_OK:
 	case LOAD_CONFLICT:
@@ -387,7 +387,7 @@ int loader_check(const struct service *service, const char *name, struct reason 
 		break;
 	}
 	return reason_set(reason, STATUS_EBUSY,
-			  "model '%s' is on disk, but cannot be read: %.300s; the daemon tries again, and no new run "
-			  "replaces it meanwhile. Check the state directory and its disk",
+			  "model '%s' is on disk, but cannot be read: %.300s. Its files are kept, and the daemon "
+			  "tries again. Check the state directory and its disk",
 			  name, why);
 }

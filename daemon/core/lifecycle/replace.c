@@ -27,8 +27,8 @@ static void copied(struct service *service, const struct instant *now, struct mo
 		service->counters.checkpoints_written++;
 		model->scored.copied_version = job->save.name.version;
 		notice_add(&model->notice, NOTICE_ARCHIVED,
-		           "the EMAs of step %" PRIu64 ", as they were before their settings or tensors changed, are "
-		           "archived as run %016" PRIx64 " ('emactl history' lists it)",
+		           "the EMA's settings or tensors have changed, so a copy of the old EMA (step %" PRIu64 ") "
+		           "is archived as run %016" PRIx64 " ('emactl history' lists it)",
 		           job->save.name.step, job->save.run.id);
 		service_event(service, EVENT_NOTICE, model->name, 0, "%s: step %" PRIu64 " is archived as run %016" PRIx64, model->name,
 		              job->save.name.step, job->save.run.id);
@@ -48,8 +48,10 @@ int replace_archive_copy(struct call *call, struct model *model)
 	if (code || model_is_blank(model) || model_awaits_seed(model) || newest->version == model->scored.copied_version)
 		return code;
 	if (result && result->status != 0)
-		return reason_set(&call->reason, result->status, "nothing was changed, because step %" PRIu64 " of '%s' cannot be archived "
-		                  "first: %s", newest->step, model->name, store_job_message(result));
+		return reason_set(&call->reason, result->status,
+		                  "the request failed, and nothing was changed: emad must first archive step "
+		                  "%" PRIu64 " of '%s', and could not. Cause: %s",
+		                  newest->step, model->name, store_job_message(result));
 	/* A trainer that is still running may have pushed since. */
 	if (result)
 		return 0;
@@ -149,7 +151,8 @@ uint64_t replace_fork(struct service *service, struct model *model, uint64_t ste
 		checkpoint->version = checkpoint->former_version = checkpoint->interim_version = 0;
 		checkpoint->file_count = 0;
 		service_event(service, EVENT_NOTICE, model->name, 0,
-		              "%s: the steps after %" PRIu64 " are archived as run %016" PRIx64 "; the run's new id is %016" PRIx64,
+		              "%s: the EMA was rolled back, and the steps after %" PRIu64 " are archived as run "
+		              "%016" PRIx64 ". The run's new id is %016" PRIx64,
 		              model->name, step, metadata->parent, metadata->average_id);
 	} else if (!model_is_forking(model)) {
 		return 0;
@@ -209,9 +212,10 @@ void replace_sweep(struct service *service, struct model *model)
 	if (has_failed && replace_undo_restore(service, model))
 		return;
 	service_event(service, has_failed ? EVENT_WARNING : EVENT_NOTICE, model->name, 0,
-		      "%s: its trainer exited while it was loading saved weights into the EMA, so those weights are "
-		      "discarded, and the EMA stays as it is on disk%s",
+		      "%s: %s. The EMA returns to its state on disk, because its trainer exited before it had "
+		      "finished loading saved weights",
 		      model->name,
-		      has_failed ? ", without the steps and scores that could not be written" : "");
+		      has_failed ? "the newest steps and scores are lost, as they could not be written"
+		                 : "the partly loaded weights are discarded");
 	service_remove(service, model);
 }

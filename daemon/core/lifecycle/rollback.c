@@ -138,8 +138,9 @@ static int fit(struct model *model, struct reason *reason)
 		return code;
 	if (code)
 		return reason_set(reason, STATUS_EMANIFEST,
-		                  "the checkpoint of step %" PRIu64 " has other tensors than the current model: "
-		                  "%.200s; use 'emactl import' to load its files as a new model",
+		                  "cannot roll back to step %" PRIu64 ", whose checkpoint has other tensors than the "
+		                  "current model (%.200s). To use that checkpoint, load its files as a new model "
+		                  "with 'emactl import'",
 		                  generation->step, difference.text);
 	for (uint32_t p = 0; p < generation->profile_count; p++)
 		profiles[p] = generation->profiles[p].profile;
@@ -171,10 +172,12 @@ static void hint_write(const struct call *call, const struct model *model, char 
 	size_t used;
 
 	if (call->request->operation == OP_REGISTER) {
-		snprintf(hint, hint_bytes, "; rewind=continue resumes at step %" PRIu64, newest ? newest->step : 0);
+		snprintf(hint, hint_bytes,
+		         ". To keep the EMA of step %" PRIu64 " and train on, pass rewind=continue",
+		         newest ? newest->step : 0);
 		return;
 	}
-	used = (size_t)snprintf(hint, hint_bytes, "; in memory:");
+	used = (size_t)snprintf(hint, hint_bytes, ". Steps in memory:");
 	for (uint32_t i = 0; i <= versions->slot_count; i++)
 		if (is_kept(model, i))
 			used += (size_t)snprintf(hint + used, hint_bytes - used, " %" PRIu64, versions->slots[i]->step);
@@ -193,9 +196,9 @@ static int nothing(struct call *call, const struct model *model, uint64_t step)
 			oldest = versions->slots[i]->step;
 	hint_write(call, model, hint, sizeof hint);
 	return reason_set(&call->reason, STATUS_ENOVERSION,
-	                  "model '%.80s' keeps no version of step %" PRIu64 " or earlier: the oldest of its "
-	                  "%" PRIu32 " EMA copies in memory is step %" PRIu64 "%s%.150s%.180s",
-	                  model->name, step, versions->slot_count, oldest,
+	                  "cannot roll back: model '%.80s' keeps no version of step %" PRIu64 " or earlier (oldest "
+	                  "in memory: step %" PRIu64 "%s%.150s)%.180s",
+	                  model->name, step, oldest,
 	                  looked ? "; on disk: " : "", model->rollback.reason.text, hint);
 }
 

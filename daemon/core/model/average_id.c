@@ -40,9 +40,10 @@ bool average_id_replaces(uint64_t id, uint64_t other)
 int average_undecided(uint64_t step, struct reason *reason)
 {
 	return reason_set(reason, STATUS_EEXISTS,
-	                  "another run (step %" PRIu64 ") has appeared on disk under this name, perhaps because a "
-	                  "file system was mounted late. To resume it, 'emactl remove' the current run and restart "
-	                  "training; to replace it, start with resume=never",
+	                  "this run cannot be saved: another run (step %" PRIu64 ") has appeared on disk under its "
+	                  "name (was a disk mounted late?). To resume that run, use 'emactl remove MODEL', which "
+	                  "discards only the unsaved run, and restart training. To archive it and start anew, "
+	                  "restart with resume=never",
 	                  step);
 }
 

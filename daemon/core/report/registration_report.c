@@ -258,8 +258,10 @@ bool registration_standing(const struct model *model, const struct request *requ
 		         model->facts.step);
 	else
 		snprintf(text, capacity,
-		         "training starts at step %" PRIu64 ", but the EMA is already at step %" PRIu64 ": rewind=back rolls it "
-		         "back, rewind=continue keeps it and accepts the earlier steps, resume=never starts a new run",
+		         "training starts at step %" PRIu64 ", but the EMA is already at step %" PRIu64 ", so "
+		         "updates are ignored until training passes it. Pass rewind=back to roll the EMA back too, "
+		         "rewind=continue to average the repeated steps into the current EMA, or resume=never to "
+		         "start a new EMA",
 		         start_step, model->facts.step);
 	return start_step > 0;
 }

@@ -20,9 +20,9 @@ static int attach_check(struct call *call)
 	if (!facts->segments_dir || !facts->segments_dir[0] || peer->uid == facts->uid || peer->uid == 0)
 		return 0;
 	return reason_set(&call->reason, -EACCES,
-	                  "a trainer of uid %" PRId64 " cannot use a daemon of uid %" PRId64 " that keeps its shared "
-	                  "memory in '%.160s' (segments-dir), because it could crash that daemon. Run both as the "
-	                  "same user, or run the daemon as a systemd service without segments-dir",
+	                  "this trainer (uid %" PRId64 ") must run as the daemon's user (uid %" PRId64 "), because "
+	                  "the daemon keeps its shared memory in '%.160s' (segments-dir). To serve other users, run "
+	                  "the daemon as a systemd service without segments-dir",
 	                  peer->uid, facts->uid, facts->segments_dir);
 }
 

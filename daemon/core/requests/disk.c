@@ -29,8 +29,8 @@ static int check(struct call *call, const struct model *model)
 	if (model->checkpoint.version > 0)
 		snprintf(on_disk, sizeof on_disk, "step %" PRIu64, model->checkpoint.step);
 	return reason_set(&call->reason, STATUS_EBUSY,
-	                  "model '%s' cannot be written now: its tensors were changed at step %" PRIu64 ", and it "
-	                  "has had no update since: update the EMA once, and retry (on disk: %s)",
+	                  "model '%s' cannot be written until its next update, because its tensors were changed at "
+	                  "step %" PRIu64 " (on disk: %s). Update the EMA once, and retry",
 	                  model->name, newest->step, on_disk);
 }
 
@@ -172,8 +172,9 @@ static int rollback_confirm(struct call *call, struct model *model)
 	if (model->checkpoint.failure_count == 0)
 		return CALL_WAIT;
 	return reason_set(&call->reason, model->checkpoint.answer,
-	                  "the EMA of '%s' is rolled back in memory, but not on disk yet (the daemon keeps "
-	                  "retrying): %s", model->name, model->checkpoint.error.text);
+	                  "the EMA of '%s' is rolled back in memory, but not on disk yet, so a crash could undo the "
+	                  "rollback. The daemon keeps retrying after this error: %s",
+	                  model->name, model->checkpoint.error.text);
 }
 
 int rollback_handle(struct call *call)

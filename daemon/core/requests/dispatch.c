@@ -69,8 +69,9 @@ static int read_only_check(struct call *call)
 	    !memchr(request->model.bytes, '@', request->model.count) || text_copy(request->model, name, sizeof name) != 0 ||
 	    !run_name_is_read_only(name))
 		return 0;
-	return reason_set(&call->reason, STATUS_EARGUMENT, "'%s' is an archived run, which can only be read: 'emactl history' lists "
-	                  "its id, and 'emactl rollback MODEL --run ID' restores it", name);
+	return reason_set(&call->reason, STATUS_EARGUMENT,
+	                  "'%s' is an archived run, which can only be read. To restore it, find its ID with 'emactl "
+	                  "history MODEL', then run 'emactl rollback MODEL --run ID'", name);
 }
 
 /* Checks what needs no body: whether the peer may ask this, here and now. */

@@ -156,9 +156,9 @@ static int profile_drop(struct call *call, const struct model *model, struct pro
 			profiles[(*count)++] = geometry->profiles[p];
 		if (correction_needs(geometry->profiles[p].name, &geometry->profiles[index]))
 			return reason_set(&call->reason, STATUS_EPROFILE,
-			                  "'%s' is a bias-corrected EMA, and depends on '%s': remove '%s' to delete "
-			                  "both",
-			                  geometry->profiles[p].name, name, geometry->profiles[p].name);
+			                  "cannot remove '%s' alone, because the bias-corrected EMA '%s' depends on "
+			                  "it: remove '%s' to delete both",
+			                  name, geometry->profiles[p].name, geometry->profiles[p].name);
 	}
 	code = corrections_complete(profiles, count, &call->reason);
 	if (!code && *count == 0)

@@ -111,11 +111,11 @@ static int gap_check(struct call *call, const struct model *model, uint64_t step
 			continue;
 		return reason_set(
 			&call->reason, STATUS_EARGUMENT,
-			"step %" PRIu64 " is too far ahead: the EMA would have to catch up on %" PRIu64 " updates of "
-			"schedule '%s' after step %" PRIu64 " (the limit is %d). If steps count samples, set stride= "
-			"to the batch size (it is %" PRIu64 "). If training has restarted, use rewind=continue. If "
-			"you pass weight=, scale it down",
-			step, calls, profile->schedule.kind->name, model->facts.step, GAP_CALL_COUNT_MAX, model->facts.stride);
+			"step %" PRIu64 " is too far ahead: the EMA is at step %" PRIu64 ", and would have to catch "
+			"up on %" PRIu64 " updates (the limit is %d). If steps count samples, set stride= to the "
+			"batch size (it is %" PRIu64 "). If a restart changed the step count, pass rewind=continue "
+			"to keep the EMA and count from there. If you pass weight=, scale it down",
+			step, model->facts.step, calls, GAP_CALL_COUNT_MAX, model->facts.stride);
 	}
 	return 0;
 }
@@ -255,8 +255,9 @@ static void stale_tell(struct call *call, struct model *model, uint32_t rank, ui
 		return;
 	service_event_about(call->service, &about,
 	                    "%s: step %" PRIu64 " of rank %" PRIu32 " is ignored, because the EMA is already at step "
-	                    "%" PRIu64 ". For a new run, pass resume=never; to resume from an earlier checkpoint, "
-	                    "pass start_step and rewind=back", model->name, step, rank, *newest);
+	                    "%" PRIu64 ". For a new run, pass resume=never. To roll the EMA back to your checkpoint, "
+	                    "pass rewind=back and the first step to train as start_step",
+	                    model->name, step, rank, *newest);
 }
 
 /* A job that only evaluates registers too, and may load the state of the last step. Neither opens a closed run again. */
@@ -419,14 +420,14 @@ static int stage_lacks(struct call *call, struct model *model, uint32_t rank, in
 
 	if (update_awaited_voter(model, &voter, &step))
 		return reason_set(&call->reason, STATUS_EBUSY,
-		                  "all %" PRIu32 " weight buffers of rank %" PRIu32 " of '%s' are in use: step "
-		                  "%" PRIu64 " is waiting for %s to confirm it; check that the job is running on "
-		                  "every node",
-		                  model->ranks[rank].stages.count, rank, model->name, step, voter.text);
+		                  "rank %" PRIu32 " of '%s' cannot queue another update, because step %" PRIu64 " is "
+		                  "waiting for %s to confirm it. Check that the job is running on every node",
+		                  rank, model->name, step, voter.text);
 	if (awaited < 0 || model->facts.coalesces)
 		return reason_set(&call->reason, STATUS_EBUSY,
-		                  "the daemon lags: all %" PRIu32 " weight buffers of rank %" PRIu32 " of '%s' are "
-		                  "full; update the EMA less often, or give the daemon more workers",
+		                  "the daemon cannot average as fast as you train: all %" PRIu32 " weight buffers of "
+		                  "rank %" PRIu32 " of '%s' are full. Update the EMA less often, or raise workers= "
+		                  "in emad.conf",
 		                  model->ranks[rank].stages.count, rank, model->name);
 	model->ranks[awaited].trainer.is_late = true;
 	return reason_set(&call->reason, STATUS_EBUSY,

@@ -117,14 +117,15 @@ static int tensors_fit(const struct model *model, const struct wish *wish, struc
 		return reason_set(
 			reason, STATUS_EMANIFEST,
 			"world is %" PRIu32 " here and %" PRIu32 " in the stored run of '%s', so the number of ranks "
-			"has changed; resume=adapt resumes with the new world size, resume=never starts a new run",
+			"has changed. resume=adapt resumes the EMA with the new world size; resume=never starts a "
+			"new run",
 			wish->world, model->world, model->name);
 	code = manifest_compare(wish->manifest, model->manifest, &difference);
 	if (code != STATUS_EMANIFEST)
 		return code;
 	registration_difference(wish->manifest, model->manifest, summary, sizeof summary);
 	return reason_set(reason, code,
-	                  "%.240s%s%.150s; resume=adapt resumes the tensors that the model and the stored run share, "
+	                  "%.240s%s%.150s. resume=adapt keeps the matching tensors' EMA and resets the rest; "
 	                  "resume=never starts a new run",
 	                  difference.text, summary[0] ? "; tensors that differ: " : "", summary);
 }
@@ -174,8 +175,8 @@ static int prefix_check(struct call *call, const struct model *model, const stru
 	    !registration_prefix(wish->manifest, model->manifest, &difference))
 		return 0;
 	return reason_set(&call->reason, STATUS_EMANIFEST,
-	                  "%.300s: export the stored run and 'emactl import' it with --strip, or rename the model's "
-	                  "tensors; resume=never starts a new run",
+	                  "%.300s. To keep the EMA, save it with 'emactl export', then fix its names with 'emactl "
+	                  "import --strip', or rename the model's tensors. Otherwise, resume=never starts a new run",
 	                  difference.text);
 }
 
@@ -229,13 +230,13 @@ static int average_replace(struct call *call, struct wish *wish, struct model *m
 	if (has_trainers) {
 		service_event(call->service, EVENT_WARNING, wish->name, 0,
 		              "%s: two trainers have reconnected under this name: the newer one takes over, and its "
-		              "EMA restarts",
+		              "EMA restarts from its current weights",
 		              wish->name);
 		return code;
 	}
 	service_event(call->service, EVENT_WARNING, wish->name, 0,
-	              "%s: the checkpoint of step %" PRIu64 " belongs to another run, so the trainer's EMA restarts. "
-	              "That checkpoint is kept%s",
+	              "%s: the trainer's EMA is lost and restarts from the current weights, because the checkpoint "
+	              "of step %" PRIu64 " belongs to another run. That checkpoint is kept%s",
 	              wish->name, step, is_decided ? ", and will be archived at the new run's first checkpoint" : "");
 	if (!is_decided) {
 		(void)average_undecided(step, &why);

@@ -85,21 +85,21 @@ int average_check(struct call *call, const struct model *model, bool *ret_gives_
 	if (is_replaced(model, call->request))
 		return reason_set(&call->reason, STATUS_EFENCED,
 		                  "a newer trainer has taken over model '%s', so this trainer can no longer update "
-		                  "the EMA; to undo that, stop the newer job and restart this job",
+		                  "the EMA. If that is a mistake, stop the newer job and restart this job",
 		                  model->name);
 	if (is_named_by(model, call->request))
 		return 0;
 	if (model_was_registered(model) && !is_newer_than_all(call->service, model, call->request->average_epoch))
 		return reason_set(&call->reason, STATUS_EFENCED,
-		                  "another run has taken the name '%s' while this trainer was disconnected, so the "
-		                  "trainer can no longer update the EMA; restart it under another name, or with "
-		                  "resume=never",
+		                  "this trainer can no longer update the EMA: another run has taken the name '%s' "
+		                  "while it was disconnected. Restart it under another name, or with resume=never to "
+		                  "replace the other run",
 		                  model->name);
 	if (is_archived(call, model))
 		return reason_set(&call->reason, STATUS_EFENCED,
-		                  "this trainer's run was archived while it was disconnected, and '%s' is another "
-		                  "run now: the trainer can no longer update the EMA; 'emactl rollback %s --run "
-		                  "%016" PRIx64 "' restores its run",
+		                  "this trainer can no longer update the EMA: its run was archived while it was "
+		                  "disconnected, and '%s' is another run now. Restore its run with 'emactl rollback "
+		                  "%s --run %016" PRIx64 "', then restart the job",
 		                  model->name, shell_word(model->name).text, call->request->average_id);
 	*ret_gives_way = true;
 	return 0;
@@ -136,7 +136,7 @@ void average_follow(struct call *call, struct model *model)
 	facts_fork(&model->facts, &call->service->host, request->average_step, 0);
 	facts_step(&model->facts, request->average_step);
 	service_event(call->service, EVENT_NOTICE, model->name, 0,
-	              "%s: the checkpoint of step %" PRIu64 " was written before a rollback, so the EMA resumes at "
-	              "step %" PRIu64,
+	              "%s: the EMA is recovered from its checkpoint of step %" PRIu64 ", but counts on from step "
+	              "%" PRIu64 ", because training had gone back to that step",
 	              model->name, step, model->facts.step);
 }

@@ -224,13 +224,13 @@ static void abandonment_tell(const struct service *service, struct model *model,
 
 	if (archived_id != 0)
 		notice_add(&model->notice, NOTICE_ARCHIVED,
-		           "steps %" PRIu64 " to %" PRIu64 " are abandoned, and archived as run %016" PRIx64
-		           " ('emactl rollback "
-		           "%s --run %016" PRIx64 "' restores them)",
+		           "the rolled-back steps %" PRIu64 " to %" PRIu64 " are archived as run %016" PRIx64 " "
+		           "('emactl rollback %s --run %016" PRIx64 "' restores them)",
 		           step + 1, last_step, archived_id, shell_word(model->name).text, archived_id);
 	else if (!checkpoint_possible(service))
 		notice_add(&model->notice, NOTICE_LOST,
-		           "steps %" PRIu64 " to %" PRIu64 " are abandoned, and not archived: the daemon has no state directory",
+		           "the EMA of the rolled-back steps %" PRIu64 " to %" PRIu64 " is lost, not archived: the "
+		           "daemon has no state directory",
 		           step + 1, last_step);
 	while (archived_id != 0 && count-- > 0)
 		if (!scores_best_kept(model->facts.scores, best[count].name, &kept) || kept.step != best[count].step)

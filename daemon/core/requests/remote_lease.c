@@ -100,8 +100,9 @@ static void remote_lease_end(struct service *service, struct remote_lease *lease
 static int remote_lease_revoked(struct call *call, uint64_t number)
 {
 	return reason_set(&call->reason, STATUS_EREVOKED,
-	                  "the EMA version that you were reading (view %016" PRIx64 ") has expired: an update "
-	                  "needed its memory, or it was idle for %" PRIu64 " ms (keepalive); open a newer version",
+	                  "the EMA version that you were reading (view %016" PRIx64 ") has expired, because an "
+	                  "update needed its memory or you read nothing for %" PRIu64 " ms (keepalive). Open the EMA "
+	                  "again to read its newest version",
 	                  number, call->service->settings.keepalive_ms);
 }
 

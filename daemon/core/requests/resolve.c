@@ -50,7 +50,7 @@ static int version_take(struct call *call, const struct stored_directory *versio
 	else if (!steps_name_write(version, name))
 		return reason_set(&call->reason, STATUS_EBUSY,
 				  "'%s' cannot be read until the next checkpoint, because a previous run's files "
-				  "still have that name: try again after 'emactl checkpoint'",
+				  "still have that name. Run 'emactl checkpoint MODEL', then try again",
 				  version->model);
 	request->model = text_of(name);
 	return 0;

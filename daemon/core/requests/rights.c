@@ -45,8 +45,9 @@ int rights_check(struct call *call)
 		snprintf(who, sizeof who, "uid %" PRId64, peer->uid);
 	if (peer->refused & (ACCESS_ASKED | ACCESS_UNSURE))
 		return reason_set(&call->reason, -EACCES,
-		                  "cannot check yet whether %s has %s permission, which '%s' needs: the lookup of its "
-		                  "groups has not answered (test it with 'id %" PRId64 "'); try again",
+		                  "cannot check yet whether %s has %s permission, which '%s' needs, because the "
+		                  "lookup of its groups has not answered. Try again; 'id %" PRId64 "' tests the "
+		                  "lookup",
 		                  who, class, operation->name, peer->uid);
 	return reason_set(&call->reason, -EACCES,
 	                  "%s lacks %s permission, which '%s' needs: add it to %s-users=, or one of its groups to "
@@ -126,8 +127,8 @@ int rights_check_rank(struct call *call, const struct model *model, uint32_t ran
 	call->is_public = true;
 	call->service->counters.requests_denied++;
 	return reason_set(&call->reason, -EACCES,
-	                  "the trainer (registration %" PRIu64 ", rank %" PRIu32 " of '%s') belongs to %s, and other "
-	                  "users may not send '%s' for it: run as that user, or use another name",
+	                  "the trainer (registration %" PRIu64 ", rank %" PRIu32 " of '%s') belongs to %s, so only "
+	                  "that user may make the request '%s'. Run as that user, or use another model name",
 	                  record->epoch, rank, model->name, owner, operation->name);
 }
 

@@ -376,8 +376,10 @@ static int run_remove(struct call *call, const char *name)
 	int code = catalog_wait(call, name);
 
 	if (!code && run_asked(call) != 0 && run_asked(call) == current_id(call->service, name))
-		code = reason_set(&call->reason, STATUS_EARGUMENT, "run %016" PRIx64 " is the current run of '%s': remove the whole model, or "
-		                  "restore another run first", run_asked(call), name);
+		code = reason_set(&call->reason, STATUS_EARGUMENT,
+		                  "run %016" PRIx64 " is the current run of '%s', so it was not deleted. Restore "
+		                  "another run first, or delete all the model's runs with 'emactl remove MODEL'",
+		                  run_asked(call), name);
 	if (code || (code = catalog_runs(call->service, name, &runs)) != 0)
 		return code;
 	run = run_asked(call) ? run_list_find_archived(&runs, run_asked(call)) : NULL;

@@ -114,9 +114,9 @@ static int repeated_keep(struct call *call, struct model *model, const struct sc
 		return version_keep(call, model);
 	if (score && is_best)
 		return reason_set(&call->reason, STATUS_ENOVERSION,
-		                  "step %" PRIu64 " of '%s' was repeated after a resume or rollback, and its new EMA "
-		                  "and score are not saved: the earlier EMA of that step holds a best score, and is "
-		                  "kept on disk",
+		                  "the new EMA and score of step %" PRIu64 " of '%s' are not saved. That step was "
+		                  "repeated after a resume or rollback, and its earlier EMA stays on disk because it "
+		                  "holds a best score",
 		                  step, model->name);
 	return 0;
 }

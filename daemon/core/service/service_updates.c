@@ -30,8 +30,8 @@ static void revocation_tell(const struct service *service, const struct model *m
 
 	service_event_about(service, &about,
 	                    "%s: %" PRIu64 " reader%s lost access to an old in-memory copy of the EMA after holding "
-	                    "it for over %" PRIu64 " ms, because an update needed the memory; in emad.conf, raise "
-	                    "lease-min= (that time) or slots= (the number of copies)",
+	                    "it for over %" PRIu64 " ms, because an update needed the memory. The EMA is unharmed. "
+	                    "To give readers more time, raise lease-min= or slots= in emad.conf",
 	                    model->name, count, count == 1 ? "" : "s", service->settings.lease_min_ms);
 }
 
@@ -112,8 +112,8 @@ static void kernels_note(const struct service *service, const struct instant *no
 	faster = kernel_choice_next(&update->kernels) == sets[1];
 	service_event(
 		service, EVENT_NOTICE, model->name, 0,
-		"%s: updates use %s stores from now on, the faster way to write memory on this CPU (%.1f ms; %s "
-		"stores: %.1f ms); the EMA's values are not affected",
+		"%s: updates use %s stores from now on, a faster way to write memory on this CPU (%.1f ms, while %s "
+		"stores take %.1f ms). The EMA's values are not affected",
 		model->name, sets[faster]->stores, (double)update->kernels.least_us[faster] / 1000,
 		sets[!faster]->stores, (double)update->kernels.least_us[!faster] / 1000);
 }

@@ -104,8 +104,8 @@ static void rank_tell(const struct service *service, const struct model *model, 
 		                    model->name, stage->step, r,
 		                    lives ? "after its restart the daemon will apply the step, or make up for it at "
 		                            "the next update"
-		                          : "its trainer has exited, so the step is lost unless systemd or "
-		                            "segments-dir= keeps the EMA's memory for the next daemon");
+		                          : "the EMA will lack that step, unless systemd or segments-dir= keeps the "
+		                            "daemon's memory until it restarts");
 	}
 }
 

@@ -180,7 +180,8 @@ static void failed(struct service *service, const struct instant *now, struct mo
 	reason_set(&checkpoint->error, status, "%s", why);
 	service->counters.checkpoints_failed++;
 	service_event(service, EVENT_ERROR, model->name, status,
-		      "%s: a checkpoint failed: %s; %s step %" PRIu64 "; %s %" PRIu64 " s", model->name, why,
+		      "%s: a checkpoint failed: %s. The EMA is still in memory (%s step %" PRIu64 "); %s %" PRIu64 " "
+		      "s", model->name, why,
 		      checkpoint->version ? "the last one on disk is" : "none is on disk, and the EMA is at",
 		      checkpoint->version ? checkpoint->step : versions_newest(&model->versions)->step,
 		      service->stopping ? "shutting down before the retry in" : "retrying in",
@@ -450,8 +451,8 @@ int checkpoint_flush(struct call *call, struct model *model)
 		return is_updating || on_disk_busy(model) ? CALL_WAIT : 0;
 	if (checkpoint->answered >= ticket && checkpoint->answer != 0)
 		return reason_set(&call->reason, checkpoint->answer,
-				  "nothing was changed, because step %" PRIu64 " of '%s' cannot be "
-				  "written first: %s",
+				  "the request failed, and nothing was changed: emad must first save step "
+				  "%" PRIu64 " of '%s' to disk, and could not. Cause: %s",
 				  newest->step, model->name, checkpoint->error.text);
 	if (checkpoint_demand(checkpoint) != CHECKPOINT_FOR_FLUSH || checkpoint->asked[CHECKPOINT_FOR_FLUSH] < ticket) {
 		checkpoint->asked[CHECKPOINT_FOR_FLUSH] = ++call->service->asks;

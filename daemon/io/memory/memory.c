@@ -37,11 +37,11 @@ static void segment_keep(const struct memory_maker *maker, const struct memory *
 	code = maker->options.keep(maker->options.context, name, memory->fd);
 	if (code && !reason->text[0])
 		reason_set(reason, code,
-		           "a part of an EMA's shared memory (segment %s, %" PRIu64 " bytes) will not survive a "
-		           "restart of the daemon: %s",
+		           "after a crash, an EMA may fall back to its last checkpoint, because its shared memory "
+		           "(segment %s, %" PRIu64 " bytes) will not survive a restart of the daemon: %s",
 		           name, memory->bytes,
-		           code == -EXFULL ? "systemd's fd store is full, so after a crash the EMA resumes from its "
-		                             "last checkpoint: raise FileDescriptorStoreMax=" : strerror(-code));
+		           code == -EXFULL ? "systemd's fd store is full. Raise FileDescriptorStoreMax= in the unit"
+		                           : strerror(-code));
 }
 
 void memory_forget(const struct memory_maker *maker, const char *name)

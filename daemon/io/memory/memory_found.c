@@ -84,8 +84,8 @@ static int finding_add(struct finding *finding, const char *name, int fd, bool i
 	code = memory_segment_take(fd, segment, !is_file, &memory, &detail);
 	if (code == STATUS_ECORRUPT) {
 		say(maker,
-		    "shared memory segment %s, left by an earlier daemon%s%.200s, cannot be used and is removed: %s; "
-		    "if it held an EMA, that EMA may fall back to its last checkpoint",
+		    "an EMA may fall back to its last checkpoint: shared memory segment %s, left by an earlier "
+		    "daemon%s%.200s, cannot be used and is removed: %s",
 		    name,
 		    is_file ? " in " : "", is_file ? maker->directory.path : "", detail.text);
 		memory_forget(maker, name);

@@ -243,9 +243,9 @@ int memory_segment_files_short(uint64_t segment_count, struct reason *reason)
 
 	(void)getrlimit(RLIMIT_NOFILE, &limit);
 	return reason_set(reason, -EMFILE,
-	                  "%.200s; all %" PRIu64 " shared memory segments need %" PRIu64 " open files, but the limit "
-	                  "is %" PRIu64 ": raise LimitNOFILE= of the unit (docker run --ulimit nofile=%" PRIu64 "; "
-	                  "in a shell ulimit -Hn); the models in them are preserved meanwhile",
+	                  "%.200s. The EMAs are preserved, but their %" PRIu64 " shared memory segments need "
+	                  "%" PRIu64 " open files, and the limit is %" PRIu64 ". Raise LimitNOFILE= of the unit "
+	                  "(docker run --ulimit nofile=%" PRIu64 "; in a shell ulimit -Hn)",
 	                  reason->text, segment_count, needed, (uint64_t)limit.rlim_cur, needed);
 }
 

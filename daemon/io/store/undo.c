@@ -45,8 +45,8 @@ static int note_write(struct workspace *workspace, struct reason *reason)
 		if (!code &&
 		    (place->calls->renameat(fd, TEMPORARY, fd, NOTE) != 0 || files_synchronise(place, fd) != 0))
 			code = files_failed(place, reason,
-					    "cannot record which run to restore if this job exits before training: "
-					    "cannot write",
+					    "if this job exits before training, the previous run may not be restored "
+					    "automatically: cannot write",
 					    NOTE);
 		place->calls->close(fd);
 	}
@@ -91,7 +91,7 @@ static int note_delete(struct workspace *workspace, struct reason *reason)
 		(void)place->calls->unlinkat(fd, TEMPORARY, 0);
 		if (place->calls->unlinkat(fd, NOTE, 0) != 0 && errno != ENOENT)
 			code = files_failed(place, reason,
-					    "cannot delete the outdated record of which run to restore, the file",
+					    "cannot delete emad's outdated bookkeeping file",
 					    NOTE);
 		place->calls->close(fd);
 	}

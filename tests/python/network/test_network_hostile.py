@@ -168,7 +168,7 @@ def test_two_hundred_peers_at_the_limit_fit_into_little_memory(opened):
             except ConnectionError:
                 continue  # it found room, at once or late, and was ended at the deadline of its body
             assert answer["status"] == BUSY
-            assert f"{BODY_MAX} more do not fit" in answer["error"]
+            assert f"no room for {BODY_MAX} more" in answer["error"]
             assert "receiving-max" in answer["error"]
             refused += 1
             peer.close()

@@ -54,7 +54,7 @@ def test_models_for_which_too_few_files_may_be_open_at_once_are_served_one_after
         for name in NAMES:
             assert client.show(name)["step"] == 1
         # While as many models as fit are in use, whoever asks for another hears why it stays on disk.
-        with pytest.raises(emad.LimitError, match="is on disk.*may open only 256 files: raise LimitNOFILE="):
+        with pytest.raises(emad.LimitError, match="is on disk.*open files is too low.*256 files. Raise LimitNOFILE="):
             for name in NAMES:
                 client.checkpoint(name)  # a view alone would be served from the file
                 views.enter_context(client.view(name, "ema"))
@@ -76,7 +76,7 @@ def test_segments_that_too_few_open_files_allow_wait_for_more(tmp_path, process)
         models_make(client, NAMES)
     process.kill()
     with pytest.raises(
-        RuntimeError, match=r"\d+ shared memory segments need \d+ open files, but the limit is 128: raise"
+        RuntimeError, match=r"\d+ shared memory segments need \d+ open files, and the limit is 128\. Raise"
     ):
         process.start(under=limited("nofile", 128))
     process.start()

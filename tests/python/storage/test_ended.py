@@ -98,7 +98,7 @@ def test_a_model_whose_checkpoints_are_unmounted_does_not_begin_anew(process):
     there = process.directory / "state" / "checkpoints"
     with emad.Client(process.url, timeout=WAIT_SECONDS) as client:
         there.rename(process.directory / "elsewhere")
-        with pytest.raises(emad.BusyError, match="'checkpoints' is missing.*mount it again"):
+        with pytest.raises(emad.BusyError, match="'checkpoints' is missing.*Mount it again"):
             client.trainer("net", WEIGHTS, profiles=PROFILES)
         (process.directory / "elsewhere").rename(there)
         with client.trainer("net", WEIGHTS, profiles=PROFILES) as trainer:

@@ -114,7 +114,7 @@ class ReadOnly(Trouble):
 
 
 class Unmounted(Trouble):
-    says, hint = "mount it again", "'checkpoints' is missing"
+    says, hint = "Mount it again", "'checkpoints' is missing"
 
     def __init__(self, path):
         super().__init__(path)
@@ -480,7 +480,7 @@ def test_a_file_system_that_refuses_to_lock_and_synchronise_gets_checkpoints(tmp
             assert client.status()["counters"]["checkpoints_failed"] == 0
             expected = served(client)
         assert process.stop() == 0
-        told = [line for line in process.log().splitlines() if "checkpoints are still written" in line]
+        told = [line for line in process.log().splitlines() if "Checkpoints are still written" in line]
         assert len(told) == 1 and "cannot synchronise" in told[0] and "does not support locks" in told[0]
         process.start()
         with emad.Client(process.url) as client:

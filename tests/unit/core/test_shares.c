@@ -103,7 +103,7 @@ START_TEST(the_first_of_a_user_gets_what_is_there)
 	/* The first user, here from another host, gets all. When he gives half of it back, the second gets that. */
 	ck_assert_int_eq(share_take(&first, SHARE_BODY_BYTES, MAX, MAX, &reason), 0);
 	ck_assert_int_eq(share_take(&second, SHARE_BODY_BYTES, 10, MAX, &reason), STATUS_EBUSY);
-	ck_assert_ptr_nonnull(strstr(reason.text, "(receiving-max), 10 more do not fit"));
+	ck_assert_ptr_nonnull(strstr(reason.text, "(receiving-max), with no room for 10 more"));
 	share_give(&first, SHARE_BODY_BYTES, MAX / 2);
 	ck_assert_int_eq(share_take(&second, SHARE_BODY_BYTES, MAX / 2, MAX, &reason), 0);
 	share_end(&first);

@@ -272,7 +272,7 @@ START_TEST(a_state_directory_that_was_unmounted_is_not_written_to)
 	/* An empty state directory is what is left when a file system is not mounted. */
 	disk_remove(disk, "/state/checkpoints");
 	ck_assert_int_eq(put(5, 5, false), -ENOENT);
-	ck_assert_ptr_nonnull(strstr(generation_sentence(), "mount it again"));
+	ck_assert_ptr_nonnull(strstr(generation_sentence(), "Mount it again"));
 	ck_assert(!disk_has(disk, "/state", "checkpoints"));
 	generation_founds(true);
 }

@@ -461,7 +461,8 @@ START_TEST(too_few_open_files_lose_nothing)
 	close(spare[--count]);
 	ck_assert_int_eq(memory_find(maker, handed, 3, &found, &reason), -EMFILE);
 	ck_assert_msg(strstr(reason.text, " cannot be taken over: its 4096 bytes cannot be mapped: "
-	                     "Too many open files; all 3 shared memory segments need ") != NULL, "%s", reason.text);
+	                     "Too many open files. The EMAs are preserved, "
+	                     "but their 3 shared memory segments need ") != NULL, "%s", reason.text);
 	while (count > 0)
 		close(spare[--count]);
 	drain();

@@ -568,7 +568,7 @@ START_TEST(without_the_word_other_tensors_are_refused)
 	new[0].resume = NULL;
 	answer = fake_host_expect(&host, fake_trainer_register(&new[0]), STATUS_EMANIFEST);
 	says(answer->error, "1 new ('u'), 1 removed ('n'), 1 with a different shape ('v'), 1 with a different dtype ('w')");
-	says(answer->error, "resume=adapt resumes the tensors that the model and the stored run share");
+	says(answer->error, "resume=adapt keeps the matching tensors' EMA and resets the rest");
 	push(&old, 12, 0, "applied");
 }
 END_TEST

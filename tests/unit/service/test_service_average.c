@@ -220,7 +220,8 @@ START_TEST(the_log_names_the_checkpoint_that_was_not_taken)
 	host.prompt = false;
 	trainer->resume = NULL;
 	fake_trainer_register(trainer);
-	says(host.event, "net: the checkpoint of step 9 belongs to another run");
+	says(host.event, "net: the trainer's EMA is lost and restarts from the current weights, because "
+	                 "the checkpoint of step 9 belongs to another run");
 	fake_host_settle(&host);
 }
 END_TEST
@@ -398,7 +399,7 @@ static void yesterday_stays(void)
 	     "another run (step 9) has appeared on disk under");
 	left = load_note_find(host.service, "net");
 	ck_assert_ptr_nonnull(left);
-	says(left->why.text, "to replace it, start with resume=never");
+	says(left->why.text, "To archive it and start anew, restart with resume=never");
 	ck_assert(disk_has(disk, DIRECTORY, "00000000000000000009-"));
 	ck_assert(!disk_has(disk, DIRECTORY, "00000000000000000009-00000000000000000002."));
 	ck_assert(!disk_has(disk, ALL, "net%%old-"));
@@ -818,7 +819,7 @@ START_TEST(a_registration_is_told_where_the_average_stands)
 	host.complaint_count = 0;
 	answer = join(trainer);
 	says(answer->report, "step 5, but the EMA is already at step 9");
-	says(answer->report, "rewind=back rolls it back, rewind=continue keeps it");
+	says(answer->report, "rewind=back to roll the EMA back too, rewind=continue to average the repeated steps");
 	ck_assert_uint_eq(host.complaint_count, 1);
 	/* No warning comes if the training begins at the average's step, or says rewind=continue. */
 	trainer->average_id = 0;

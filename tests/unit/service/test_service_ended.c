@@ -90,7 +90,8 @@ START_TEST(a_model_that_gave_way_is_told_of_in_the_log)
 	host.prompt = false;
 	(void)fake_trainer_register(&trainers[4]);
 	ck_assert_int_eq(host.event_kind, EVENT_MODEL_REMOVED);
-	ck_assert_msg(strstr(host.event, "Net-1: removed to make room for 'run42'") != NULL, "%s", host.event);
+	ck_assert_msg(strstr(host.event, "Net-1: removed from memory to make room for 'run42'") != NULL, "%s",
+	              host.event);
 	fake_host_settle(&host);
 	ck_assert(is_there(4));
 }

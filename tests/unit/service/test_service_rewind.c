@@ -226,9 +226,8 @@ START_TEST(a_version_that_is_not_kept_is_not_gone_back_to)
 
 	averaged(1);
 	answer = fake_host_expect(&host, again(0, 10, "back"), STATUS_ENOVERSION);
-	says(answer->error, "keeps no version of step 9 or earlier: the oldest of its 4 EMA copies in memory is "
-	                    "step 10; "
-	                    "rewind=continue resumes at step 13");
+	says(answer->error, "keeps no version of step 9 or earlier (oldest in memory: step 10). "
+	                    "To keep the EMA of step 13 and train on, pass rewind=continue");
 	says(fake_host_expect(&host, again(0, 0, "back"), STATUS_ENOVERSION)->error, "resume=never starts a new run");
 	ck_assert_uint_eq(counters()->rewinds, 0);
 	/* The trainer that holds the rank goes on. */

@@ -374,7 +374,8 @@ START_TEST(a_registration_that_finds_nothing_leaves_the_one_before)
 	other.rewind = "back";
 	number = fake_trainer_register(&other);
 	disk_settle();
-	says(fake_host_expect(&host, number, STATUS_ENOVERSION)->error, "on disk: step 5; rewind=continue resumes at step 9");
+	says(fake_host_expect(&host, number, STATUS_ENOVERSION)->error,
+	     "on disk: step 5). To keep the EMA of step 9 and train on, pass rewind=continue");
 	train(10, 12, 0);
 }
 END_TEST

@@ -145,7 +145,7 @@ START_TEST(when_no_checkpoint_is_left_a_rollback_changes_nothing)
 	disk_file(disk, generation_path(3, 3, "/ema.safetensors"), &bytes)[0] ^= 1;
 	number = rollback(3);
 	disk_settle();
-	says(fake_host_expect(&host, number, STATUS_ENOVERSION)->error, "on disk: step 9; in memory: ");
+	says(fake_host_expect(&host, number, STATUS_ENOVERSION)->error, "on disk: step 9). Steps in memory: ");
 	ck_assert_uint_eq(newest()->step, 9);
 	ck_assert(!net()->rollback.holds && !on_disk_fills(net()));
 	train(10, 12, 0);
@@ -287,7 +287,7 @@ START_TEST(checkpoints_of_an_average_before_are_not_gone_back_to)
 	push(10, 10);
 	push(11, 10);
 	says(fake_host_expect(&host, rollback(5), STATUS_ENOVERSION)->error,
-	     "the oldest of its 3 EMA copies in memory is step 10; in memory: 10 11");
+	     "(oldest in memory: step 10). Steps in memory: 10 11");
 	ck_assert_uint_eq(seek_count, 0);
 }
 END_TEST

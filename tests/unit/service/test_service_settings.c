@@ -205,8 +205,8 @@ START_TEST(the_number_of_segments_is_bounded)
 	fake_trainer_join(&trainer);
 	ck_assert_str_eq(fake_host_expect(&host, fake_trainer_register(&second), STATUS_ELIMIT)->error,
 	                 "model 'second' needs 5 shared memory segments (for 3 copies of its EMA and 1 ranks), "
-	                 "but only 4 of 9 (segments-max) are left: remove "
-	                 "a model with 'emactl remove MODEL', or raise segments-max (under systemd it is at most 7168)");
+	                 "but only 4 of 9 (segments-max) are left. Delete a model that you no longer need "
+	                 "with 'emactl remove MODEL', or raise segments-max (under systemd it is at most 7168)");
 	host.settings.segment_count_max = 10;
 	reconfigure();
 	fake_trainer_join(&second);
@@ -216,7 +216,8 @@ START_TEST(the_number_of_segments_is_bounded)
 	ck_assert_str_eq(fake_host_expect(&host, number, STATUS_ELIMIT)->error,
 	                 "model 'first' needs 8 shared memory segments (for 3 copies of its EMA and 1 ranks, plus "
 	                 "its previous EMA), but only 5 of 10 "
-	                 "(segments-max) are left: remove a model with 'emactl remove MODEL', or raise segments-max (under systemd it is at most 7168)");
+	                 "(segments-max) are left. Delete a model that you no longer need "
+	                 "with 'emactl remove MODEL', or raise segments-max (under systemd it is at most 7168)");
 	host.settings.segment_count_max = 7;
 	reconfigure();
 	ck_assert_str_eq(host.event, "segments-max is 7 now, and the models take 10 shared memory segments: "
@@ -246,9 +247,9 @@ START_TEST(stages_that_are_files_are_for_the_daemon_s_own_user_and_root)
 	host.uid = 1000;
 	fake_trainer_registered(&trainer, fake_trainer_register(&trainer));
 	ck_assert_str_eq(fake_host_expect(&host, fake_trainer_attach(&trainer), -EACCES)->error,
-	                 "a trainer of uid 1000 cannot use a daemon of uid 990 that keeps its shared memory in "
-	                 "'/dev/shm/emad' (segments-dir), because it could crash that "
-	                 "daemon. Run both as the same user, or run the daemon as a systemd service without segments-dir");
+	                 "this trainer (uid 1000) must run as the daemon's user (uid 990), because the daemon keeps "
+	                 "its shared memory in '/dev/shm/emad' (segments-dir). To serve other users, "
+	                 "run the daemon as a systemd service without segments-dir");
 	ck_assert_uint_eq(host.segment_count, 1 + 3);
 	host.uid = -1;
 	fake_host_expect(&host, fake_trainer_attach(&trainer), -EACCES);

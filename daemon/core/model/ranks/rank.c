@@ -60,13 +60,13 @@ int rank_holds(const struct rank_record *record, uint64_t client, uint64_t epoch
 	if (!rank_is_held(record))
 		return reason_set(reason, STATUS_EFENCED,
 		                  "this trainer (registration %" PRIu64 ") can no longer update the EMA, because a "
-		                  "newer trainer is taking over its name and rank; to undo that, stop the newer job "
-		                  "and restart this job",
+		                  "newer trainer is taking over its name and rank. If that is a mistake, stop the "
+		                  "newer job and restart this job",
 		                  epoch);
 	return reason_set(reason, STATUS_EFENCED,
 	                  "this trainer (registration %" PRIu64 ") was replaced by another trainer (registration "
-	                  "%" PRIu64 ") with the same name and rank; to undo that, stop the other job and restart "
-	                  "this job",
+	                  "%" PRIu64 ") with the same name and rank, and can no longer update the EMA. If that is a "
+	                  "mistake, stop the other job and restart this job",
 	                  epoch, record->epoch);
 }
 

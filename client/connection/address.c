@@ -51,8 +51,8 @@ static int sockets_locate(struct client_address *address, struct reason *reason)
 
 	if (strlen(path) > path_bytes_max || directory_bytes + strlen(ATTACH_NAME) > path_bytes_max)
 		return reason_set(reason, STATUS_EARGUMENT,
-				  "the socket path %s is too long (%zu bytes; this path, and that of %s in the same "
-				  "directory, may have at most %zu): use a shorter directory",
+				  "the socket path %s is too long (%zu bytes): use a shorter directory. This path, "
+				  "and that of the socket %s beside it, may have at most %zu bytes",
 				  path, strlen(path), ATTACH_NAME, path_bytes_max);
 	address->socket_path = path;
 	if (asprintf(&address->attach_path, "%.*s%s", (int)directory_bytes, path, ATTACH_NAME) < 0)

@@ -103,7 +103,8 @@ static int private_directory_open(const char *path, int *ret_fd, struct reason *
 			close(fd);
 		return reason_set(reason, -EACCES,
 				  "cannot start your daemon safely, because %s is not a directory that only you can "
-				  "write to: remove it, or set EMAD_SOCKET to a daemon",
+				  "write to. Remove it and try again (emad uses that path for sockets, not for saved "
+				  "EMAs), or set EMAD_SOCKET to a running daemon",
 		                  path);
 	}
 	*ret_fd = fd;

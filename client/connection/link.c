@@ -52,8 +52,9 @@ static int link_threads_check(struct reason *reason)
 	/* Both limits end in the same error. */
 	if (code)
 		return reason_set(reason, code,
-		                  "cannot connect to the daemon: the messaging library (NNG) needs %" PRIu32 " threads, and this process "
-		                  "can create only %" PRIu32 " (%s): raise the limit on %stasks (ulimit -u, docker run --pids-limit)",
+		                  "cannot connect to the daemon, because the messaging library (NNG) needs "
+		                  "%" PRIu32 " threads, and this process can create only %" PRIu32 " (%s). Raise the "
+		                  "limit on %stasks (ulimit -u, docker run --pids-limit)",
 		                  count, made_count, strerror(-code),
 		                  getrlimit(RLIMIT_AS, &memory) == 0 && memory.rlim_cur != RLIM_INFINITY
 		                          ? "memory (ulimit -v) or on " : "");

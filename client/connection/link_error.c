@@ -63,8 +63,8 @@ static int link_away(const struct link *link, struct reason *reason)
 
 	if (!link->options.socket_path)
 		return reason_set(reason, STATUS_EAWAY,
-		                  "no daemon answers at %s: check that emad runs there and listens at that address%s, or set "
-		                  "EMAD_SOCKET",
+		                  "no daemon answers at %s: check that emad runs there and listens at that "
+		                  "address%s. To use another daemon, set EMAD_SOCKET",
 		                  link->address.url, credentials_doubt(link->options.credentials));
 	if (faccessat(AT_FDCWD, link->options.socket_path, W_OK, AT_EACCESS) < 0 && errno == EACCES)
 		return reason_set(reason, -EACCES,

@@ -40,7 +40,7 @@ int nodes_refuse(const struct emad_client *client, struct reason *reason)
 	return reason_set(
 		reason, STATUS_EARGUMENT,
 		"this operation takes one daemon, not a list: run it once for each daemon. For posthoc and tune, "
-		"pass --from with the parent of the nodes' state directories");
+		"pass --from DIR instead, where DIR holds all nodes' state directories");
 }
 
 int node_failure(const struct emad_client *node, int code, const struct reason *cause, struct reason *reason)

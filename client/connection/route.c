@@ -123,6 +123,7 @@ int route_source_check(struct emad_client *client, const struct request *request
 		return 0;
 	return reason_set(
 		reason, STATUS_EAWAY,
-		"the daemon of the job that trained '%s' has exited without a checkpoint: start that job again",
+		"there is no saved EMA of '%s' to read: its job's daemon has exited without a checkpoint. Start that "
+		"training job again",
 		source.model);
 }

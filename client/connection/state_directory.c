@@ -160,6 +160,7 @@ int state_directory_make(const struct own_daemon *own, struct reason *reason)
 	if (code == 0 || code == -ECANCELED)
 		return code;
 	return reason_set(reason, code,
-			  "the state directory '%s' cannot be created: %s: set EMAD_STATE_DIR to another one",
+			  "the state directory '%s' cannot be created: %s. To store the EMAs elsewhere, set "
+			  "EMAD_STATE_DIR",
 			  own->state_dir, strerrordesc_np(-code));
 }

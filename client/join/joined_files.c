@@ -169,8 +169,8 @@ int joined_files_verify(struct joined_files *joined, struct reason *reason)
 		source->sum = NULL;
 		if (checksum != joined->files->items[i].checksum)
 			return reason_set(reason, STATUS_ECORRUPT,
-					  "%s is damaged: its checksum differs from that in manifest.json. Move its "
-					  "checkpoint's directory away to read an earlier step",
+					  "%s is damaged: its checksum differs from that in manifest.json. To read "
+					  "an earlier step instead, move this checkpoint out of the state directory",
 					  input_file_name(source->file.path));
 	}
 	return 0;

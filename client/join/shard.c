@@ -231,8 +231,9 @@ static void marks_warn(const struct shard *shards, uint32_t count, struct warnin
 	}
 	if (is_uneven)
 		warnings_add(warnings,
-			     "node %" PRIu32 " has skipped tensors with NaN or infinite values at step %" PRIu64 ", "
-			     "but other nodes have averaged that step. Evaluate this EMA before you rely on it",
+			     "parts of this EMA lack an update: node %" PRIu32 " has skipped tensors with NaN or "
+			     "infinite values at step %" PRIu64 ", while other nodes averaged theirs. Evaluate this "
+			     "EMA before you rely on it",
 			     latest->node, latest->partial_step);
 }
 

@@ -192,8 +192,8 @@ static void loss_note(struct emad_trainer *trainer, uint64_t accepted_step)
 		if (newest->earlier_gap > 0 && newest->earlier_step > registration->last_step)
 			info_forgotten(&trainer->info, (newest->earlier_step - registration->last_step) / newest->earlier_gap);
 		info_report(&trainer->info,
-		            "; the daemon lost the updates after step %" PRIu64 ", up to step %" PRIu64 ", so the "
-		            "next update gets more weight in the EMA",
+		            "; the daemon lost the updates after step %" PRIu64 ", up to step %" PRIu64 ". The EMA "
+		            "continues without them, and gives the next update more weight",
 		            registration->last_step, newest->earlier_step);
 	}
 	newest->has_earlier = registration->resumed;

@@ -144,15 +144,16 @@ int stored_run_open(struct stored_run *run, const char *directory, const char *m
 	if (run->node_count == 0)
 		return reason_set(
 			reason, STATUS_ENOMODEL,
-			"%s has no checkpoint of '%s': name a state directory, or the parent of the nodes' state "
-			"directories. If the job has just started, wait for its first checkpoint (ten minutes by "
-			"default)",
+			"%s has no checkpoint of '%s'. Check that it is a state directory, or holds all nodes' state "
+			"directories. A new job writes its first checkpoint after ten minutes by default",
 			input_file_name(directory), model);
 	qsort(run->nodes, run->node_count, sizeof(*run->nodes), node_compare);
 	for (struct stored_node *node = run->nodes; node < run->nodes + run->node_count; node++) {
 		node->role = role_of(node, run->nodes);
 		if (node->role != ROLE_UNRELATED && node->damage)
-			return reason_set(reason, node->damage, "%s. Move that checkpoint away to read an earlier step",
+			return reason_set(reason, node->damage,
+					  "%s. To read an earlier step instead, move that checkpoint out of the "
+					  "state directory",
 					  node->damage_reason.text);
 		if (node->role == ROLE_CURRENT && first_step_of(node) < run->first_step)
 			run->first_step = first_step_of(node);
@@ -200,11 +201,12 @@ int stored_run_refuse(const struct stored_run *run, const char *cause, struct re
 	for (const struct stored_node *node = run->nodes; node < run->nodes + run->node_count; node++)
 		if (node->role == ROLE_UNRELATED && node->head)
 			return reason_set(reason, STATUS_EMANIFEST,
-					  "%s: %s; %s and %s hold different runs: move the unwanted one away",
+					  "cannot read the EMA in %s: %s. %s and %s hold different runs, so move the "
+					  "unwanted one to another directory",
 					  directory, cause, input_file_name(node->path),
 					  input_file_name(run->nodes->path));
 	return reason_set(reason, STATUS_EMANIFEST,
-			  "%s: %s. Pass the directory that holds all nodes' state directories, including those of "
-			  "nodes that have left the run",
+			  "cannot read the EMA in %s: %s. Pass the directory that holds all nodes' state "
+			  "directories, including those of nodes that have left the run",
 			  directory, cause);
 }

@@ -287,8 +287,8 @@ static int snapshots_collect(struct collector *collector, struct reason *reason)
 		return stored_run_refuse(run, collector->left_out_cause.text, reason);
 	if (collector->left_out_count > 0)
 		warnings_add(&parts->warnings,
-			     "the snapshots of %" PRIu64 " steps are ignored, because not all nodes have them: %s. If "
-			     "that node's state directory is elsewhere, copy it into %s",
+			     "the snapshots of %" PRIu64 " steps are ignored, because not all nodes have them (%s). "
+			     "To use them, copy the missing node's state directory into %s",
 			     collector->left_out_count, collector->left_out_cause.text,
 			     input_file_name(run->directory));
 	return parts->count > before ? newest_warn(parts, reason) : 0;

@@ -199,7 +199,9 @@ static int newest_search(struct search *search, struct warnings *warnings, struc
 {
 	const struct stored_run *run = search->run;
 	const uint64_t newest = step_before(run, NO_STEP);
-	struct reason cause = {"the run's newest checkpoint has just been deleted"}, later = {""};
+	struct reason cause = {"the checkpoint vanished while it was read (the daemon has probably replaced it with "
+			       "a newer one, so try again)"},
+		      later = {""};
 	uint64_t step = newest;
 	int code = step_search(search, step, &cause);
 
@@ -210,14 +212,16 @@ static int newest_search(struct search *search, struct warnings *warnings, struc
 	while (code == STATUS_ENOVERSION && (step = step_before(run, step)) != NO_STEP)
 		code = step_search(search, step, &later);
 	if (code == STATUS_ENOVERSION) {
-		reason_set(&later, 0, "the nodes have no saved step in common; at step %" PRIu64 ", %s", newest,
+		reason_set(&later, 0, "the nodes have no saved step in common (at step %" PRIu64 ", %s)", newest,
 			   cause.text);
 		return stored_run_refuse(run, later.text, reason);
 	}
 	if (code)
 		return reason_set(reason, code, "%s", later.text);
-	warnings_add(warnings, "using step %" PRIu64 ", the newest that all nodes have: at step %" PRIu64 ", %s", step,
-		     newest, cause.text);
+	warnings_add(warnings,
+		     "using step %" PRIu64 ", the newest that all nodes have. Step %" PRIu64 " cannot be read, "
+		     "because %s",
+		     step, newest, cause.text);
 	return fork_check(search, step, reason);
 }
 
@@ -307,7 +311,7 @@ static int kept_list(const struct stored_run *run, const struct stored_node *nod
 static int kept_search(struct search *search, uint64_t step, struct stored_checkpoints *lists, struct reason *reason)
 {
 	const struct stored_run *run = search->run;
-	struct reason cause = {"no node has that checkpoint's files"}, text;
+	struct reason cause = {"the checkpoint's files are in none of the state directories"}, text;
 	int code = 0;
 
 	search->count = 0;

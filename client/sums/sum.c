@@ -129,9 +129,9 @@ static void break_warn(const struct parts *parts, struct warnings *warning)
 			step = parts->items[i].break_step;
 	if (step != UINT64_MAX)
 		warnings_add(warning,
-		           "the post-hoc EMAs were not restored when the run resumed at step %" PRIu64 ", so the "
-		           "result may be less accurate than the reported error. To avoid this, save the EMA's whole "
-		           "state_dict() in checkpoints",
+		           "the result may be less accurate than reported, because the post-hoc EMAs were not "
+		           "restored when the run resumed at step %" PRIu64 ". In future runs, save the EMA's whole "
+		           "state_dict() in your checkpoints",
 		           step);
 }
 

@@ -349,11 +349,10 @@ static void warnings_write(struct emad_tune *tune, const struct emad_trial *best
 	if (worst->error > POSTHOC_ERROR_NOTED)
 		reason_set(
 			&tune->snapshot_warning, 0,
-			"the search result may be inaccurate: %zu snapshots are too few to reconstruct the EMA of "
-			"length std=%g (error %.1f %%), which is %s. Take snapshots more often in the next run, with "
-			"a smaller posthoc= interval",
-			tune->step_count, worst->std, 100 * worst->error,
-			worst == best ? "the best length found" : "next to the best length found");
+			"the search result may be inaccurate: %zu snapshots are too few. The EMA with std=%g, %s, "
+			"was approximated with an error of %.1f %%. In the next run, pass a smaller posthoc= interval",
+			tune->step_count, worst->std,
+			worst == best ? "the best length found" : "next to the best length found", 100 * worst->error);
 }
 
 const char *emad_tune_warning(struct emad_tune *tune)

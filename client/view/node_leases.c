@@ -227,8 +227,9 @@ static int shards_check(const struct shard *shards, uint32_t count, struct reaso
 		if (shard->mark.is_unfinished || (!matches && is_resuming))
 			return reason_set(
 				reason, STATUS_EREVOKED,
-				"the EMA is being resharded after a resume, and %s does not have its new shard: try "
-				"again after the next update, with the daemons of the job's current nodes",
+				"the EMA cannot be read yet: it is being resharded after a resume, and %s does not "
+				"have its new shard. Try again after the next update. If the job has moved to other "
+				"nodes, name their daemons",
 				shard->name);
 		if (!matches)
 			return shards_mismatch(shards, shard, reason);

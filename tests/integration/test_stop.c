@@ -257,10 +257,10 @@ static void loss_is_told(struct emad_trainer *trainer)
 	struct emad_trainer_info info;
 
 	ck_assert_int_eq(emad_flush(trainer, TIMEOUT_MS, NULL), EMAD_ENOMODEL);
-	ck_assert_ptr_nonnull(strstr(emad_error(), "since step 4 was sent, so recent updates are missing. "
+	ck_assert_ptr_nonnull(strstr(emad_error(), "since step 4 was sent. "
 						   "The trainer has reconnected, and the EMA continues from step 2"));
 	OK(emad_trainer_info(trainer, &info));
-	ck_assert_ptr_nonnull(strstr(info.report, "the daemon lost the updates after step 2, up to step 3,"));
+	ck_assert_ptr_nonnull(strstr(info.report, "the daemon lost the updates after step 2, up to step 3."));
 }
 
 static void holds_step(const char *model, uint64_t step)

@@ -68,8 +68,8 @@ static int apply_run(struct emactl *emactl)
 	}
 	if (info.was_damaged)
 		output_note(emactl,
-			    "warning: the weights in %s were not those of version %" PRIu64 " any more, so they were "
-			    "rebuilt from the published files",
+			    "warning: the weights in %s are correct now, but had to be rebuilt from the published "
+			    "files. They had been changed or damaged since version %" PRIu64 " was applied",
 			    emactl->values[APPLY_TO], info.before);
 	apply_report(emactl, &info, progress_elapsed_us(&copying.progress));
 	return 0;

@@ -163,7 +163,7 @@ static void lacks_tell(const struct emactl *emactl, struct emad_view *view)
 	const char *text = emad_view_metadata(view, "emad.attributes");
 	json_t *attributes = text ? json_loads(text, 0, NULL) : NULL;
 	/* Earlier releases gave no reason. */
-	const char *first, *why = "they are not averaged; ema.save() in the training script writes them, too";
+	const char *first, *why = "they are not averaged. To include them, call ema.save() in the training script";
 	int count;
 
 	if (json_unpack(attributes, "{s:{s:i, s:s, s?s}}", "emad.lacks", "count", &count, "first", &first, "why", &why) == 0)
@@ -200,7 +200,7 @@ static void dropped_tell(const struct emactl *emactl, struct emad_client *client
 	}
 	if (first)
 		output_note(emactl,
-			    "warning: the file will lack %zu entries of the model's state_dict, such as '%s': the "
+			    "warning: the file will lack %zu entries of the model's state_dict, such as '%s'. The "
 			    "EMA's definition '%s' drops them%s",
 		            count, first, specification, drops_buffers ? ", because its schedule does not keep buffers" : "");
 	json_decref(shown);
@@ -276,8 +276,8 @@ static int stored_choose(const struct emactl *emactl, struct emad_client *client
 		wanted->profile = version->profile;
 	if (score && strcmp(wanted->profile, version->profile) != 0)
 		output_note(emactl,
-		            "warning: the best %s was scored by the EMA named %s, but you are exporting the EMA "
-		            "named %s of that step. To export the best one, give only the model's name",
+		            "warning: you are not exporting the EMA with the best %s. That is '%s', and you named "
+		            "'%s'. To export the best one, give only the model's name",
 		            score, version->profile, wanted->profile);
 	return 0;
 }

@@ -40,8 +40,8 @@ static int absence_check(const struct emactl *emactl, struct emad_client *client
 	if (code)
 		return output_library_error(emactl, code);
 	return output_error(emactl, EMAD_EEXISTS,
-	                    "model '%s' exists already; choose another name, or pass --replace to replace all its "
-	                    "EMAs and disconnect its trainer",
+	                    "model '%s' exists already; choose another name, or pass --replace to archive its "
+	                    "current run and disconnect its trainer",
 	                    emactl->arguments[0]);
 }
 
@@ -75,8 +75,8 @@ static int room_check(const struct emactl *emactl, struct emad_client *client, c
 	if (needed <= free_bytes || (int64_t)free_bytes < 0)
 		return 0;
 	return output_error(emactl, EMAD_EMEMORY,
-	                    "%s: the daemon needs at least %s for this file, but only %s of its memory are left "
-	                    "(memory-max): remove a model with 'emactl remove MODEL', or raise memory-max",
+	                    "%s was not imported: the daemon needs at least %s for this file, but only %s of its "
+	                    "memory are left. Raise memory-max in emad.conf",
 	                    import->source.path,
 	                    format_bytes(needed).text, format_bytes(free_bytes).text);
 }
@@ -137,7 +137,10 @@ static void import_report(const struct emactl *emactl, const struct import *impo
 	       format_bytes(info->payload_bytes).text, import->step, import->updates);
 	table_write_safe(stdout, info->report);
 	putchar('\n');
-	output_note(emactl, "To continue from the imported EMA, train under the name '%s' with resume=adapt.", model);
+	output_note(emactl,
+		    "To continue from the imported EMA, pass name=\"%s\" and resume=\"adapt\" in your training "
+		    "script.",
+		    model);
 }
 
 static int import_register(const struct emactl *emactl, struct emad_client *client, const struct import *import)

@@ -213,7 +213,9 @@ static const char *way_without_package(const char *path, struct way *way)
 	if (!foreign_file_is(path) && input_file_begin_reading(path, &source, &contents, &unused) == 0)
 		prefix = average_prefix(contents, &bytes);
 	if (prefix)
-		snprintf(way->text, sizeof(way->text), "; or take only the EMA, with --strip %.*s", (int)bytes, prefix);
+		snprintf(way->text, sizeof(way->text),
+			 ". To import only the EMA's tensors without Python, pass --strip %.*s",
+			 (int)bytes, prefix);
 	input_file_close(&source);
 	safetensors_destroy(contents);
 	return way->text;
@@ -235,8 +237,9 @@ static int reading_failed(const struct emactl *emactl, struct import *import, in
 	if (other != EMAD_ECORRUPT)
 		return output_error(emactl, other, "%s: %s%s", path, import->foreign.sentence,
 		                    way_without_package(path, &way));
-	return output_error(emactl, other, "%s: %s; 'python3 -m emad.migrate %s --model %s' has more options", path,
-	                    import->foreign.sentence, path, emactl->arguments[0]);
+	return output_error(emactl, other,
+			    "%s: %s. For more import options, use 'python3 -m emad.migrate %s --model %s'",
+			    path, import->foreign.sentence, path, emactl->arguments[0]);
 }
 
 static int import_open(const struct emactl *emactl, struct import *import)
@@ -288,8 +291,8 @@ static void profile_choose_text(const struct emactl *emactl, struct import *impo
 	import->is_schedule_assumed = !wanted && (!schedule || safetensors_metadata_get(contents, "emad.schedule_assumed"));
 	if (import->is_schedule_assumed)
 		output_note(emactl,
-			    "%s does not record its schedule: assuming '%s'; to continue the EMA with another decay "
-			    "schedule, pass --profile",
+			    "%s does not record its schedule: assuming '%s'. This affects only future updates. To "
+			    "choose another, pass --profile, such as --profile ema=constant:decay=0.999",
 			    import->source.path, schedule ? schedule : "yolo");
 }
 
@@ -337,9 +340,9 @@ static void beside_tell(const struct emactl *emactl, const struct import *import
 	count = count_beside_weights(contents, &first);
 	if (count > 0)
 		output_note(emactl,
-			    "warning: names like '%s' (%u of %u) look like EMA weights stored beside the raw "
-			    "weights, and both were imported as one model. To import only the EMA, save it in a file "
-			    "of its own",
+			    "warning: the file seems to hold both raw and EMA weights, and all are imported as one "
+			    "model: names like '%s' (%u of %u) look like the EMA's. To import only the EMA, save it "
+			    "in a file of its own",
 			    first, count, contents->entry_count);
 }
 
@@ -358,9 +361,9 @@ static void prefix_tell(const struct emactl *emactl, const struct import *import
 			count += strncmp(contents->entries[i].name, PREFIXES[p], strlen(PREFIXES[p])) == 0;
 		if (count > 0)
 			output_note(emactl,
-			            "warning: the names of %u of the %u tensors begin with '%s': --strip %s takes "
-			            "only those, and removes the prefix. Import with that option if your model has "
-			            "no such prefix",
+			            "warning: the names of %u of the %u tensors begin with '%s', so they may not "
+			            "match your model's. To import only those tensors, without the prefix, pass "
+			            "--strip %s",
 			            count, contents->entry_count, PREFIXES[p], PREFIXES[p]);
 	}
 }
@@ -484,8 +487,8 @@ static int entry_read(struct import *import, const struct safetensors_entry *ent
 	else if (scan.nan_count + scan.infinite_count > 0)
 		return reason_set(reason, STATUS_ECORRUPT,
 		                  "%s: tensor '%.200s' holds %" PRIu64 " NaN and %" PRIu64 " infinite values, so "
-		                  "nothing was imported. Use another file, or skip the tensor with --profile "
-		                  "'ema=yolo;drop=NAME'",
+		                  "nothing was imported. Use another file, or skip the tensor by putting its name "
+		                  "into --profile 'ema=yolo;drop=NAME'",
 		                  input_file_name(import->source.path), entry->name, scan.nan_count, scan.infinite_count);
 	return 0;
 }

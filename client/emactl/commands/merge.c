@@ -50,8 +50,8 @@ static const char *inputs_word(const struct emactl *emactl)
 /* Adds a warning for each file of the newest directory that was not averaged. Returns those that the result lacks. */
 static json_t *warn_unmerged(const struct sum_report *report, json_t *warnings)
 {
-	static const char ADVICE[] = "If that file holds weights that you need, run 'emactl merge' on its copies in "
-				     "the checkpoints";
+	static const char ADVICE[] = "If that file holds weights that you need, merge it separately: pass 'emactl "
+				     "merge' that file from each checkpoint";
 	json_t *omitted = json_array(), *copied = json_array(), *path;
 	size_t index;
 
@@ -193,8 +193,8 @@ static int merge_make(const struct emactl *emactl, const struct emad_merge_optio
 	if (merge == folder_merge && output && kept_files_is_weights(output)) {
 		emad_sum_free(sum);
 		return output_error(emactl, EMAD_EARGUMENT,
-		                    "directories are merged into a directory, but %s is the name of a file: use -o %.*s, or "
-		                    "pass the files in the directories",
+		                    "merging directories produces a directory, but %s is the name of a file: use -o "
+		                    "%.*s",
 		                    output, (int)(strrchr(output, '.') - output), output);
 	}
 	order_note(emactl, sum);

@@ -409,8 +409,9 @@ static int publish_run(struct emactl *emactl)
 	behind = status <= 0 ? engines_behind(publish.engines) : NULL;
 	if (behind)
 		status = output_error(emactl, EMAD_EAWAY,
-		                      "%s has not loaded the last version, of step %" PRIu64 ": when that inference "
-		                      "engine works again, repeat this command", behind, publish.step);
+		                      "the inference engine %s has not loaded the last version, of step %" PRIu64 ". "
+		                      "Repeat this command when the engine works again",
+		                      behind, publish.step);
 	publish_finish(&publish);
 	return status > 0 ? status : EX_OK;
 }

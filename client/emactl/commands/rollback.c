@@ -419,9 +419,8 @@ static int rollback_run(struct emactl *emactl)
 		rollback_print(emactl, &back);
 	if (!status && !is_aside && back.step < step && step < back.step_before)
 		output_note(emactl,
-		            "step %" PRIu64 " is neither in memory nor a checkpoint, so the nearest earlier step was "
-		            "chosen. Versions kept only for a score, or as post-hoc snapshots, cannot be rolled back "
-		            "to",
+		            "the nearest earlier step was chosen, because step %" PRIu64 " is neither in memory nor "
+		            "a checkpoint. A rollback cannot use best versions or post-hoc snapshots",
 		            step);
 	emad_client_close(client);
 	return status;

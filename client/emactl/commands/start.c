@@ -153,9 +153,9 @@ static int averages_write(const struct emactl *emactl, const struct own_daemon *
 	if (!code || code == EMAD_EAWAY || code == EMAD_ESHUTDOWN || code == EMAD_ETIMEOUT)
 		return 0;
 	return output_error(emactl, code,
-	                    "the daemon keeps running, because its EMAs are not on disk: %s. Fix that and stop it "
-	                    "again. To discard the EMAs instead, end the processes that use the daemon and run 'kill "
-	                    "%d'",
+	                    "the daemon keeps running, because its EMAs are not on disk: %s. Fix that, then repeat "
+	                    "'emactl stop'. To stop anyway and lose the unsaved updates, end the processes that use "
+	                    "the daemon and run 'kill %d'",
 	                    emad_error(), (int)pid);
 }
 

@@ -184,7 +184,8 @@ static void verdict_print(const struct tune_report *report)
 	       report->info.step, format_real(best->value, DIGITS).text, format_real(best->std, DIGITS).text);
 	printf("For the next run, pass ");
 	table_write_safe(stdout, report->advice);
-	printf(" in place of the decay and warm-up (reconstruction error %.1f %%).\n", 100 * best->error);
+	printf(" in place of the decay and warm-up. The snapshots approximated that EMA with an error of %.1f %%.\n",
+	       100 * best->error);
 }
 
 /* Prints a space and one argument of a command, in quotes if a shell needs them. */

@@ -334,7 +334,7 @@ static void judge_former(const struct doctor_facts *facts, struct doctor_finding
 				       "the former state directory %s still has runs, but emad now stores runs "
 				       "elsewhere",
 		                       facts->former_state_dir),
-		           "EMAD_STATE_DIR=%.150s emactl list   # delete these runs, or move them to the new "
+		           "EMAD_STATE_DIR=%.150s emactl list   # lists them; to use them, move them to the new "
 		           "directory while no job runs",
 		           shell_word(facts->former_state_dir).text);
 }

@@ -157,9 +157,9 @@ void doctor_judge_network(const struct doctor_facts *facts, struct doctor_findin
 	}
 	if (facts->token_owner[0])
 		doctor_find(findings, "token owners", DOCTOR_OK,
-		            "token '%s' maps to no user of the daemon's host, so processes on that host cannot "
-		            "update the models created with this token. If a job has both local and remote ranks, "
-		            "add user=USER to the token's line in token-file=",
+		            "models created with token '%s' cannot be updated by processes on the daemon's own host. "
+		            "If a job also has ranks there, add user=USER (the job's Unix user) to that token's line "
+		            "in the daemon's token file",
 		            facts->token_owner);
 	if (!facts->has_settings)
 		return;

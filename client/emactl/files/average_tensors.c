@@ -433,10 +433,12 @@ static int missing_resolve(struct search *search)
 							"adapter_config.json), such as a checkpoint of this run"));
 	if (missing)
 		return reason_set(&search->reason, STATUS_EARGUMENT,
-		                  "%s has a tensor '%.*s', which the EMA lacks: %s (%u of the directory's %u tensors cannot be written)",
+		                  "%s has a tensor '%.*s', which the EMA lacks (%u of the directory's %u tensors "
+		                  "cannot be written): %s",
 		                  folder, sentence_name_bytes(missing->as->name), missing->as->name,
-		                  weights_folder_advice(search->folder, "pass the same model's directory, such as a checkpoint of this run"),
-		                  tensors->count - tensors->found_count, tensors->count);
+		                  tensors->count - tensors->found_count, tensors->count,
+		                  weights_folder_advice(search->folder, "pass the same model's directory, such as a "
+		                                                        "checkpoint of this run"));
 	for (struct average_tensor *tensor = tensors->tensors; tensor < tensors->tensors + tensors->count && !code; tensor++) {
 		if (tensor->is_copied && tensor->as->dimension_count == 2 && name_ends(tensor->as->name, ".weight"))
 			code = tie_match(search, tensor);

@@ -101,8 +101,8 @@ static int vllm_resume(const struct engine *engine, int64_t deadline_ms, struct 
 	const int code = post(engine, "/resume", json_object(), deadline_ms > soon_ms ? deadline_ms : soon_ms, &why);
 
 	return code ? reason_set(reason, code,
-				 "vLLM was paused to load the weights, and may stay paused until you send it a POST "
-				 "to /resume. Resuming it failed: %s",
+				 "vLLM may still be paused after the weight update: send it a POST to /resume. "
+				 "emactl's own attempt failed: %s",
 				 why.text) : 0;
 }
 

@@ -31,7 +31,7 @@ int best_find(const struct emactl *emactl, struct emad_client *client, const cha
 	} else if (fallback) {
 		status = output_error(emactl, EMAD_ENOVERSION,
 		                      "the version of '%s' with the best %s is not on disk; the best one on disk is "
-		                      "'%s'",
+		                      "'%s'. Pass that name instead of using --best",
 		                      model, name, fallback);
 	} else if (json_is_object(best)) {
 		status = output_error(emactl, EMAD_ENOVERSION,

@@ -276,8 +276,8 @@ static void checkpoint_verify(struct walk *walk, const char *path, const struct 
 	}
 	if (aside && !at.code)
 		at.code = reason_set(&at.reason, STATUS_ECORRUPT,
-		                     "the daemon does not use this checkpoint, because it once found it damaged; it "
-		                     "is readable now");
+		                     "this checkpoint is readable now, but the daemon found it damaged earlier and "
+		                     "will not resume from it");
 	finding_take(walk, &at);
 }
 

@@ -174,8 +174,8 @@ static void metric_read(const struct evaluation *evaluation, struct metric *metr
 	else
 		evaluation_warn(
 			evaluation,
-			"the value of %s is a guess: emactl took %s from the line '%.*s'. If that is wrong, pass "
-			"--score the metric's full label (or TASK/NAME), or print it once as '%s: VALUE'",
+			"the value of %s is a guess: emactl took %s from the line '%.*s'. If that is wrong, give "
+			"--score the metric's full name as printed, or make your command print it once as '%s: VALUE'",
 			metric->name, format_real(found.value, DIGITS).text, shown, line, metric->name);
 }
 

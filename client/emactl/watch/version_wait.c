@@ -182,7 +182,9 @@ static void past_tell(const struct version_wait *versions, uint64_t until)
 
 	if (json_unpack(row, "{s:I, s:I}", "step", &step, "last_update_us", &published_us) == 0 &&
 	    (is_closed || ((uint64_t)step >= until && !is_attached(row))))
-		output_warning(versions->emactl, "the run of %s had %s before this command began: its last update, step %lld, was %s",
+		output_warning(versions->emactl,
+			       "this may be an old run. The run of %s had %s before this command began: its last "
+			       "update, step %lld, was %s",
 		               versions->model, is_closed ? "finished" : is_interrupted(row) ? "been interrupted" : "ended", step,
 		               format_age_us(fields_now_us(), (uint64_t)published_us).text);
 	json_decref(row);

@@ -32,7 +32,7 @@ def test_a_version_of_the_same_number_may_be_another_one(client, emactl, daemon,
     shutil.rmtree(to)
     publish(f"{name}/after", 4)
     result = run("apply", to, "--to", local)
-    assert result.returncode == 0 and "were not those of version 2" in result.stderr
+    assert result.returncode == 0 and "changed or damaged since version 2" in result.stderr
     assert tensors(local) == tensors(to / "weight_v000002")
     result = run("apply", to, "--to", local, "--number", 7)
     assert result.returncode == 66 and f"{to} has no version 7" in result.stderr and "the newest is 2" in result.stderr

@@ -144,7 +144,7 @@ def test_a_file_is_imported_and_training_goes_on_from_it(run, client, name, save
     done = run("import", name, saved, "--profile", "ema=yolo:decay=0.9,tau=5", "--updates", 40, "--step", 1000)
     assert done.returncode == 0
     assert done.stdout.startswith(f"{name}: 2 tensors, 32 B, step 1000, 40 updates\nema: 2 averaged\n")
-    assert "resume=adapt" in done.stderr
+    assert 'resume="adapt"' in done.stderr
     with client.view(name) as view:
         assert (view.step, view.updates) == (1000, 40)
         assert view.history[-1]["change"] == "seeded"
@@ -199,7 +199,8 @@ def test_an_average_is_not_lost_to_a_prefix(run, client, name, tmp_path):
     """With the prefix no name fits: raw weights must not take the place of an average of 5000 updates."""
     path = tmp_path / "ema.safetensors"
     safetensors_numpy.save_file({"ema_model." + key: array for key, array in state(7).items()}, path)
-    assert "the names of 2 of the 2 tensors begin with 'ema_model.': --strip ema_model." in run("import", name, path, "--updates", 5000).stderr
+    said = run("import", name, path, "--updates", 5000).stderr
+    assert "the names of 2 of the 2 tensors begin with 'ema_model.'," in said and "pass --strip ema_model." in said
     with pytest.raises(emad.ManifestError, match=r"in the stored run begin with 'ema_model\.'"):
         client.trainer(name, START, resume="adapt")
     with client.view(name) as view:

@@ -252,7 +252,7 @@ def test_apply_replaces_what_it_wrote_and_refuses_the_rest(training, publish, ru
     file = local / "model-00002-of-00002.safetensors"
     file.write_bytes(file.read_bytes()[:-1] + b"x")
     result = run("apply", to, "--to", local)
-    assert result.returncode == 0 and "were not those of version 2" in result.stderr
+    assert result.returncode == 0 and "changed or damaged since version 2" in result.stderr
     good = tensors(local)
     # A damaged difference changes nothing.
     file = to / "weight_v000002" / "model-00001-of-00002.safetensors"

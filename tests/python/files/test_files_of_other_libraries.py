@@ -151,7 +151,7 @@ def test_import_reads_what_the_package_reads(run, client, name, tmp_path):
     assert "pass --updates" in run("import", name, index, "--replace").stderr
     torch.save({"ema": average, "updates": 7}, tmp_path / "yolo.pt")  # YOLO's checkpoints tell no schedule
     said = run("import", name, tmp_path / "yolo.pt", "--replace").stderr
-    assert "'yolo:decay=0.9999,tau=2000'; to continue" in said and "--profile" in said
+    assert "'yolo:decay=0.9999,tau=2000'. This affects only future updates" in said and "--profile" in said
     assert "pass --updates" not in said
     assert "exists already; choose another name, or pass --replace" in run("import", name, parts[1], status=65).stderr
 
@@ -211,7 +211,7 @@ def test_of_weights_and_average_in_one_file_one_is_taken(run, client, name, tmp_
         assert {key: array.tolist() for key, array in view.state_dict().items()} == {"x.w": [2.5] * 3}
     safetensors_numpy.save_file({"student.w": np.ones(3), "teacher.w": np.ones(3)}, tmp_path / "two.safetensors")
     assert (
-        "begin with 'teacher.': --strip teacher. takes only those"
+        "only those tensors, without the prefix, pass --strip teacher."
         in run("import", name, tmp_path / "two.safetensors", "--replace").stderr
     )
     layers = {"w": np.ones(3, np.float32), "module.w": np.zeros(3, np.float32)}
@@ -223,7 +223,7 @@ def test_of_weights_and_average_in_one_file_one_is_taken(run, client, name, tmp_
     safetensors_numpy.save_file(layers, tmp_path / "gate.safetensors")
     run("import", name, tmp_path / "gate.safetensors", "--updates", 5, "--replace", EMAD_PYTHON="/nowhere/python3")
     done = run("import", name, tmp_path / "both.safetensors", "--replace", status=74, EMAD_PYTHON="/nowhere/python3")
-    assert "or take only the EMA, with --strip net_ema.\n" in done.stderr
+    assert "only the EMA's tensors without Python, pass --strip net_ema.\n" in done.stderr
     # Where each layer or each weight has its average beside it, no prefix names all averages.
     for names in (["a.w", "a_ema.w", "b.w", "b_ema.w"], ["a.w", "a.w_ema"]):
         safetensors_numpy.save_file({key: np.ones(3, np.float32) for key in names}, tmp_path / "layers.safetensors")

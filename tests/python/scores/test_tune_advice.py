@@ -150,7 +150,7 @@ def test_the_printed_advice_keeps_the_rules_of_the_run(client, run, name, tmp_pa
         "best.safetensors",
         cwd=tmp_path,
     )
-    advice, percent = re.search(r"next run, pass (.*) in place of .*error (\S+) %", done.stdout).groups()
+    advice, percent = re.search(r"next run, pass (.*) in place of .*error of (\S+) %", done.stdout).groups()
     history = [
         state_of(client, f"{name}/next")
         for _ in train(client, f"{name}/next", "ModelEMA", "batch-norm", **pasted(advice))

@@ -290,7 +290,7 @@ START_TEST(a_token_that_is_no_user_is_told_how_to_become_one)
 {
 	ck_assert_ptr_null(finding("token owners"));
 	strcpy(facts.token_owner, "trainer");
-	ck_assert_ptr_nonnull(strstr(finding("token owners")->text, ", add user=USER to the token's line in token-file="));
+	ck_assert_ptr_nonnull(strstr(finding("token owners")->text, ", add user=USER (the job's Unix user) to that"));
 }
 END_TEST
 

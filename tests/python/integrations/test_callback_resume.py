@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import functools
 import itertools
 import shutil
@@ -210,8 +211,11 @@ def as_before_0_3() -> Iterator[None]:
     def without_form(*arguments: Any, **options: Any) -> dict[str, Any]:
         return {key: one for key, one in extras(*arguments, **options).items() if key != "is_fused"}
 
+    def unfused_only(*arguments: Any) -> Any:
+        return dataclasses.replace(emad.torch.ModelEMA._schedule_of(*arguments), alternatives=())
+
     with pytest.MonkeyPatch.context() as patch:
-        patch.delattr(CallbackEMA, "_schedule_of")
+        patch.setattr(CallbackEMA, "_schedule_of", unfused_only)
         patch.setattr(CallbackEMA, "extras", without_form)
         yield
 
@@ -250,6 +254,18 @@ def test_a_stored_run_keeps_its_form_and_a_new_one_its_constants(client: emad.Cl
             state, is_new = ema.state_dict(), given.get("resume") == "never"
         assert ("form=fused" in client.show(name)["profiles"][0]["schedule"]) == is_new
         assert torch.equal(state["ema"]["weight"], model.weight) == is_new
+
+
+@pytest.mark.parametrize("resume", [None, "auto", "must", "never"])
+def test_model_ema_continues_the_run_of_a_callback(client: emad.Client, name: str, resume: Any) -> None:
+    model, is_new = torch.nn.Linear(4, 4), resume == "never"
+    for kind, given in ((CallbackEMA, None), (emad.torch.ModelEMA, resume)):
+        with kind(model, decay=0.98, tau=5, name=name, client=client, resume=given) as ema:
+            for _ in range(5):
+                torch.nn.init.normal_(model.bias)
+                ema.update(model)
+    shown = client.show(name)
+    assert (shown["step"], "form=fused" in shown["profiles"][0]["schedule"]) == ((5, False) if is_new else (10, True))
 
 
 def check_with_ranks(daemon: Any, cases: list[Case]) -> None:

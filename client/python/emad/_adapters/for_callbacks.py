@@ -171,7 +171,8 @@ class CallbackEMA(ModelEMA):
             return inherited
         unfused = inherited.specification.removesuffix(_FUSED)
         fused = Schedule(unfused + _FUSED, takes_updates=True, unfused=unfused)
-        self._schedules = {True: fused, False: Schedule(unfused, takes_updates=True), None: inherited}
+        plain = Schedule(unfused, takes_updates=True)
+        self._schedules = {True: fused, False: plain, None: plain if inherited.specification == unfused else inherited}
         return fused
 
     def _setup_of(self, setup: Setup) -> Setup:

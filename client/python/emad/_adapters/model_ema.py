@@ -320,9 +320,10 @@ class ModelEMA(ModuleAverage):
     def _schedule_of(self, module: torch.nn.Module, options: Options) -> Schedule:
         own, yolo = options.own_schedule, f"yolo:decay={self._decay!r},tau={self.tau!r}"
         if own is None:
-            # Ultralytics 8.4 averages with lerp (form=fused). Also accept the plain schedule, so that runs stored by
-            # earlier releases can be resumed.
-            return Schedule(f"{yolo},form=fused", (yolo,), True) if rounds_fused(module) else Schedule(yolo, (), True)
+            # Ultralytics 8.4 averages with lerp (form=fused). A stored run keeps its form, because a callback or
+            # an earlier release may have chosen the other one.
+            fused = f"{yolo},form=fused"
+            return Schedule(fused, (yolo,), True) if rounds_fused(module) else Schedule(yolo, (fused,), True)
         pairs = _library.schedule(own.partition(";")[0]).partition(":")[2].split(",")
         given = {"decay": (self._decay, DECAY), "tau": (self.tau, TAU)}
         texts = [f"{key}={value!r}".removesuffix(".0") for key, (value, default) in given.items() if value != default]

@@ -62,7 +62,8 @@ static enum priority priority_of(const char *path, const char *at, size_t digits
 		return PRIORITY_NONE;
 	if (follows(path, at, "step"))
 		return follows(path, at, "global_step") ? PRIORITY_GLOBAL_STEP : PRIORITY_STEP;
-	if (follows(path, at, "eep")) /* "sweep3" and "keep3" are not epochs */
+	/* "sweep3" and "keep3" are not epochs. Without a step, numbers count from the left, as in "stage2_epoch1". */
+	if (follows(path, at, "eep") || !strcasestr(path, "step"))
 		return PRIORITY_NUMBER;
 	return follows(path, at, "epoch") || follows(path, at, "ep") ? PRIORITY_EPOCH : PRIORITY_NUMBER;
 }

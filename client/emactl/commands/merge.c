@@ -278,7 +278,8 @@ const struct command COMMAND_MERGE = {
 	.summary = "average checkpoints",
 	.text = "Averages the weights of checkpoints: safetensors files or PyTorch's checkpoints with the same tensors.\n"
 		"If all files store their epoch or step, or if their names differ only in numbers, emactl sorts them by\n"
-		"that: step-800 comes before step-1000. Otherwise name the oldest first.\n"
+		"that: step-800 comes before step-1000. Otherwise name the oldest first. An epoch counts before a\n"
+		"step, unless that is a global_step, or is all that the paths differ in.\n"
 		"\nThe default is the plain mean. --weights gives your own ratio, in the order of the command line, and is\n"
 		"scaled to a sum of 1. --shape instead imitates a learning rate that decays over the checkpoints:\n"
 		"  linear      as 1-x, which gives the plain mean\n"

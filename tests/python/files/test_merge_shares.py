@@ -87,6 +87,26 @@ def test_a_step_that_restarts_in_each_epoch_keeps_the_order(merge, stored):
     assert [(part["file"], part["step"], part["weight"]) for part in answer["parts"]] == parts
 
 
+@pytest.mark.parametrize(
+    "pattern, stored",
+    [
+        ("ck_{step:06}", "step epoch"),
+        ("{step}/model", "step epoch"),
+        ("{job}/ck_{step}", "step"),
+        ("stage{stage}_epoch{epoch}", ""),
+    ],
+)
+def test_an_epoch_that_restarts_in_a_second_stage_keeps_the_order(pattern, stored):
+    rows = (1, "pretrain_ep100", 3, 1000), (1, "pretrain_ep100", 6, 2000), (2, "cooldown_ep10", 2, 3000)
+    states = {}
+    for one in (dict(zip(("stage", "job", "epoch", "step"), row)) for row in rows):
+        name = pattern.format(**one)
+        os.makedirs(os.path.dirname(name) or ".", exist_ok=True)
+        states[name] = {**network().state_dict(), **{key: one[key] for key in stored.split()}}
+    paths = save(states, ".pt" if stored else ".safetensors")
+    assert [part.path for part in emad.merge(paths[::-1], None).parts] == paths
+
+
 @FORMATS
 def test_last_and_best_are_named_if_they_repeat_a_checkpoint(merge, ending):
     states = {name: network().state_dict() for name in ("epoch-1", "epoch-2", "other")}

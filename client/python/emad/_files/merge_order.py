@@ -52,6 +52,23 @@ def _counters(checkpoints: Sequence[Checkpoint]) -> Iterator[tuple[str, list[int
             yield key, counts
 
 
+def _is_series(checkpoints: Iterable[Checkpoint]) -> bool:
+    """Whether the paths differ only in numbers."""
+    return len({re.sub(r"\d+", "0", str(one.path)) for one in checkpoints}) == 1
+
+
+def _named_epochs(checkpoints: Sequence[Checkpoint]) -> list[int] | None:
+    """Returns the epochs in the paths. Directories such as "pretrain_ep100" and "cooldown_ep10" do not count."""
+    is_series = _is_series(checkpoints)
+    named = [_EPOCH_IN_NAME.findall(str(one.path) if is_series else one.path.name) for one in checkpoints]
+    return [int(found[-1]) for found in named] if all(named) else None
+
+
+def _are_named_by(steps: Sequence[int], checkpoints: Sequence[Checkpoint]) -> bool:
+    """Whether only the step tells the paths apart. It does not restart then, or files would overwrite each other."""
+    return len({re.sub(rf"(?<!\d)0*{step}(?!\d)", "", str(one.path)) for step, one in zip(steps, checkpoints)}) == 1
+
+
 def positions_of(checkpoints: Sequence[Checkpoint]) -> list[Position]:
     """Returns the position of each checkpoint. The epoch counts first, because a "step" may restart in each epoch."""
     counters, unknown = list(_counters(checkpoints)), [-1] * len(checkpoints)
@@ -59,9 +76,8 @@ def positions_of(checkpoints: Sequence[Checkpoint]) -> list[Position]:
         return list(map(Position, unknown, counters[0][1]))
     steps = next((counts for key, counts in counters if not key.endswith("epoch")), None)
     epochs = next((counts for key, counts in counters if key.endswith("epoch")), None)
-    if steps and not epochs:
-        named = [_EPOCH_IN_NAME.findall(str(one.path)) for one in checkpoints]
-        epochs = [int(found[-1]) for found in named] if all(named) else None
+    if steps:
+        epochs = None if _are_named_by(steps, checkpoints) else epochs or _named_epochs(checkpoints)
     return list(map(Position, epochs or unknown, steps or unknown))
 
 
@@ -82,8 +98,7 @@ def repeat_warnings(positions: dict[Checkpoint, Position], names: Sequence[str])
 
     Keep this in sync with merge_check_repeats() in client/sums/merge_check.c.
     """
-    # Paths that differ only in numbers are one series, which has no aliases.
-    if len({re.sub(r"\d+", "0", str(one.path)) for one in positions}) == 1:
+    if _is_series(positions):  # A series has no aliases.
         return
     seen: dict[tuple[Position, int], Checkpoint] = {}
     for checkpoint, position in positions.items():

@@ -286,7 +286,8 @@ class View(Mapping):
     @property
     def attributes(self) -> Dict[str, Any]:
         """The attributes that are stored with the model."""
-        return {name: value for name, value in self._json("emad.attributes", {}).items() if name not in OWN_ATTRIBUTES}
+        hidden = OWN_ATTRIBUTES if "nodes" in mark_of(self) else (*OWN_ATTRIBUTES, MARK)
+        return {name: value for name, value in self._json("emad.attributes", {}).items() if name not in hidden}
 
     @property
     def metadata(self) -> Dict[str, Any]:
@@ -395,7 +396,7 @@ class View(Mapping):
     def _refuse_part(self) -> None:
         if self._may_be_part:
             return
-        mark = self._json("emad.attributes", {}).get(MARK, {})
+        mark = mark_of(self)
         if mark.get("nodes", 1) > 1:
             raise ManifestError(
                 f"this is one shard of the EMA '{self.model}' (node {mark['node']} of {mark['nodes']}). To read the "
@@ -503,9 +504,14 @@ def open_view(
     return view
 
 
+def mark_of(view: View) -> Dict[str, Any]:
+    """Returns the attribute `emad.nodes`, or {}. View.attributes shows it only for a shard."""
+    return view._json("emad.attributes", {}).get(MARK) or {}  # noqa: SLF001
+
+
 def is_shard(view: View) -> bool:
     """Whether a view has only one node's shard of the model."""
-    return bool(view._json("emad.attributes", {}).get(MARK, {}).get("nodes", 1) > 1)  # noqa: SLF001
+    return bool(mark_of(view).get("nodes", 1) > 1)
 
 
 def open_to_keep(client: Connection, model: str, profile: Optional[str], min_step: int, timeout: float) -> View:

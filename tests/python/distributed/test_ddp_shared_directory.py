@@ -22,6 +22,7 @@ pytestmark = [pytest.mark.long, need_gloo, needs_fsdp2]
 def read_all(ema, client):
     def total(view):
         with view:
+            assert view.attributes == {}
             return view.step, float(view["up.weight"].sum())
 
     ema.score(late=1, lower=True)

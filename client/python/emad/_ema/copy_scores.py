@@ -12,8 +12,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from .. import _scores
-from .._ranks.node_boxes import MARK
-from .._view import View
+from .._view import View, mark_of
 from .session import Session
 from .topology import OTHERS_SECONDS
 
@@ -30,7 +29,7 @@ class CopyScores:
     def storing(self, view: View, scores: Mapping[str, Any]) -> Iterator[Mapping[str, Any]]:
         """Yields the scores of `view` that this rank has to store in the with block."""
         topology = self._session.topology
-        mark = view.attributes.get(MARK) if topology.replicas is not None else None
+        mark = mark_of(view) if topology.replicas is not None else None
         if topology.replicas is not None and mark and topology.is_first:
             with topology.replicas.scoring():
                 yield scores

@@ -39,6 +39,7 @@ from .._models.optimizers import made_in_first_step
 from .._push.arguments import Guards
 from .._push.missed import Missed
 from .._ranks.node_boxes import MARK, box_of
+from .._view import mark_of
 from .closed import LastVersion, Location
 from .first_step import open_trainer
 from .options import Options
@@ -392,7 +393,7 @@ class Session:
             contextlib.suppress(NoModelError, NoProfileError, NoVersionError),
             self.client.view(model or self.name, tensors=[], part=True) as view,
         ):
-            return view.attributes.get(MARK) or {}, view.published
+            return mark_of(view), view.published
         return {}, 0.0
 
     def keep_run_open(self) -> None:

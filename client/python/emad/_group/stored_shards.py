@@ -15,7 +15,7 @@ from .._client import Client, roll_back
 from .._connection import link_of
 from .._errors import AwayError, NoModelError, NoProfileError, NoVersionError, error_from
 from .._ranks.node_boxes import MARK, STEPS, LostError, Shape
-from .._view import stored_in
+from .._view import mark_of, stored_in
 from . import lineage
 from .whole import Average, Node, Profile, missing_at, newest_whole, sources_of, whole_shapes
 
@@ -177,10 +177,11 @@ def _average_of(client: Client, model: str, wanted: int | None = None) -> Averag
                 tensors.update((key, stored_in(view, key).shape) for key in view)
                 attributes, metadata, step, updates = view.attributes, view.metadata, view.step, view.updates
                 steps, published = view.tensor(STEPS).tolist() if STEPS in view else [], view.published
+                mark = mark_of(view)
     except (NoModelError, NoProfileError, NoVersionError):
         return None
     if not profiles:
         return None
-    mark = attributes.pop(MARK, None) or {}
+    attributes.pop(MARK, None)
     branches = lineage.of_job(mark, shown.get("lineage"), step)
     return Average(mark, attributes, metadata, step, updates, steps, profiles, tensors, branches, published)

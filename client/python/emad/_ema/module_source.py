@@ -182,7 +182,10 @@ class ModuleSource(WeightSource):
             # Warn only if the name has "weight" or "bias" in it. Other empty parameters can be intentional: some
             # modules keep one just to look up their own device.
             if parameter.numel() == 0 and any(word in name.rpartition(".")[2] for word in ("weight", "bias")):
-                advice = "this parameter is not averaged. Another library may have offloaded or sharded its values"
+                advice = (
+                    "it is not averaged. If a library such as DeepSpeed has sharded the model, pass the model that "
+                    "this library returns"
+                )
                 warn(f"parameter '{name}' of '{self.name}' has no elements: {advice}", ModelWarning)
                 break
 

@@ -140,7 +140,7 @@ class ParameterSource(WeightSource):
 
     def advice(self) -> str:
         if self._are_named:
-            return f"{super().advice()}; also pass module="
+            return f"{super().advice()}. Pass module=model to it as well"
         return (
             f"create a new {self.owner} with module=model, and copy the EMA values that you want to keep into its "
             "shadow_params"

@@ -102,8 +102,8 @@ class Pusher:
             self._teacher_warning.warn(f"'{session.name}' {text}", UsageWarning)
         if every.value < before:
             text = (
-                "'%s': using every=%d instead of %d, so the EMA is updated more often. Its decay schedule, or the "
-                "way this job uses it, requires that"
+                "'%s': using every=%d instead of %d, so the EMA is updated more often to stay accurate. No action is "
+                "needed"
             )
             _log.warning(text, session.name, every.value, before)
         return every.value < before
@@ -427,15 +427,15 @@ class Pusher:
                 raise self._source.gone(source.name)
             if tensor.shape != source.shape:
                 raise ManifestError(
-                    f"tensor '{source.name}' of '{self._session.name}' is now {list(tensor.shape)}, and was {list(source.shape)}: "
-                    + self._source.advice()
+                    f"tensor '{source.name}' of '{self._session.name}' has changed its shape from {list(source.shape)} "
+                    f"to {list(tensor.shape)}: " + self._source.advice()
                 )
             dtype = torch_dtype(source.dtype)
             is_cast = tensor.dtype != dtype and tensor.is_floating_point() and dtype.is_floating_point
             if is_cast:
                 if torch.finfo(dtype).bits < 32 and self._rounding_warning.take():
                     text = (
-                        f"every update rounds it to {dtype} again, which loses precision. Convert the model's dtype "
+                        f"the EMA still receives it as {dtype}, which loses precision. Convert the model's dtype "
                         f"before you create its {self._source.owner}"
                     )
                     warn(
@@ -507,7 +507,7 @@ def _advanced(count: Count, weight: float) -> Count:
     if weight == 1:
         return Count(count.updates + 1, count.extra, count.weight + 1, count.is_weighted, count.uncounted)
     if not 0 <= weight < math.inf:
-        raise ValueError(f"an update's weight must be a finite number, not {weight}")
+        raise ValueError(f"an update's weight must be a finite number of at least 0, not {weight}")
     is_whole = weight == int(weight) and weight < _STEPS_MAX
     steps = int(weight) if is_whole else 1
     extra = count.extra + max(steps - 1, 0)

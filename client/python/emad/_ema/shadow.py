@@ -251,8 +251,8 @@ class ShadowModel:
             name = canonical_name(place.name)
             if name not in own or own[name].shape != place.raw().shape:
                 raise ManifestError(
-                    f"the EMA copy of the model (ema.ema) no longer matches the EMA '{source.name}': it has "
-                    f"{'a different' if name in own else 'no'} '{name}'. Change layers only in the trained model. "
+                    f"the layers of ema.ema, the EMA copy of the model, were changed: it has "
+                    f"{'a different' if name in own else 'no'} '{name}'. Make that change in the trained model. "
                     f"Then create a new {source.owner} with name={source.name!r} and resume='adapt', which keeps the "
                     "EMA of the unchanged tensors"
                 )

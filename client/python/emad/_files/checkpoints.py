@@ -281,14 +281,13 @@ def _mmcv_read(state: Mapping[str, Any]) -> Loaded | None:
     counts = [sum(int(value) for name, value in side.items() if name.endswith("num_batches_tracked")) for side in sides]
     if counts[0] == counts[1]:
         raise ArgumentError(
-            "emad cannot tell which weights are the EMA: the checkpoint holds each weight twice, as in 'conv.weight' "
-            "and 'ema_conv_weight', and mmcv swaps the two after each epoch. To load the EMA, pass key='state_dict' "
-            "(--key) if it was saved at the end of an epoch, and otherwise key='state_dict.ema_'"
+            "emad cannot tell which weights are the EMA, because this mmcv checkpoint holds each weight twice. If it "
+            "was saved at the end of an epoch, pass key='state_dict' (--key). Otherwise pass key='state_dict.ema_'"
             + (
                 ""
                 if "state_dict" in state
-                else ". These keys do not work on a flat file like this one, so load its tensors into a dict, write "
-                "them with torch.save({'state_dict': tensors}, 'new.pt'), and use new.pt"
+                else ". Both keys need a 'state_dict' entry, which this file lacks. Load its tensors into a dict, "
+                "save that with torch.save({'state_dict': tensors}, 'new.pt'), and use new.pt"
             )
         )
     meta = state.get("meta")
@@ -516,9 +515,9 @@ def _twice(tensors: Mapping[str, torch.Tensor]) -> str:
     twins = _marked(tensors)
     if twins:
         return (
-            f"names like '{next(iter(twins.values()))}' ({len(twins)} of {len(tensors)}) look like EMA tensors, but "
-            "all tensors were loaded as one model. If the file mixes raw and EMA weights, save it again with only "
-            "one of the two"
+            f"the result may mix raw and EMA weights: all tensors were loaded, but only {len(twins)} of {len(tensors)} "
+            f"have EMA names like '{next(iter(twins.values()))}'. If those are the EMA, save them to a separate file, "
+            "and load that"
         )
     # Look for a student and its teacher, or an online and a target network.
     attributes, others = _attributes(_unwrapped(tensors), _TEACHER.fullmatch)

@@ -192,9 +192,7 @@ class Actions:
         is_unregistered = session.record.mismatch in ("layout", "tensors")
         if plan is None and is_unregistered and is_shard(session.show() or {}):
             session.commit(mismatch="layout")
-            found = StoredShards(
-                {}, {}, loss="the EMA is sharded over several nodes, and this daemon has only one shard"
-            )
+            found = StoredShards({}, {}, loss="it was trained on several nodes, and this node has only one shard of it")
         self.shards = found if found and (found.ahead or is_unregistered) else None
 
     def _reshard(self) -> None:

@@ -173,7 +173,7 @@ def _warn_lacking(name: str, lacking: Sequence[str], is_callback: bool) -> None:
 
     In a Lightning or Transformers callback, the framework has already accepted the checkpoint, so training continues.
     """
-    others = f", nor {len(lacking) - 1} other tensors" if len(lacking) > 1 else ""
+    others = f" and for {len(lacking) - 1} other tensors" if len(lacking) > 1 else ""
     text = f"the loaded state has no values for '{lacking[0]}' of the model{others}"
     if not is_callback:
         raise StateError(f"{text}. Pass resume='adapt' to start the EMA of the missing tensors from the model's values")

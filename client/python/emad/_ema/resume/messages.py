@@ -13,13 +13,13 @@ _log = logging.getLogger("emad")
 
 EXACT = "For an exact resume, save ema.state_dict() in your checkpoint and restore it with ema.load_state_dict()"
 _LATE = (
-    "To start averaging late on purpose, create the EMA before training, with schedule='yolo:begin=1000' for a start "
-    "at step 1000"
+    "If you meant to start averaging late, create the EMA before training, with a start step as in "
+    "schedule='yolo:begin=1000'"
 )
 _WAYS_OUT = "Pass resume='must' to continue the stored run, or resume='never' to archive it and start a new one"
 READ = (
-    "The values and update count that you just read may belong to another job. This EMA was read before its first "
-    f"update, so they came from the run already stored under its name. {_WAYS_OUT}"
+    "This EMA was read before its first update, and returned the run already stored under its name, which may be "
+    f"another job's. {_WAYS_OUT}"
 )
 RAW = (
     "This EMA was read before its first update, and returned the model's raw weights instead of the stored EMA. If "
@@ -58,10 +58,7 @@ _NEW_RUN = {
     Reason.UNKNOWN_WEIGHTS: (
         "the existing run has similar weights, but no saved EMA from this step or earlier to resume from"
     ),
-    Reason.UNTRACKED: (
-        "the weights do not resemble the existing run (judged approximately, because that run was imported or has no "
-        "checksums)"
-    ),
+    Reason.UNTRACKED: "the weights do not resemble the existing run",
 }
 
 
@@ -82,8 +79,8 @@ def of_lacking(facts: Facts, decision: Decision, profiles: list[str]) -> str:
 def of_loss(name: str, loss: str) -> str:
     """Returns the error for resume="must" if the nodes have no complete EMA."""
     return (
-        f"the EMA '{name}' cannot be resumed: {loss}. If nodes have left the job, pass their daemons' URLs as "
-        "former_urls=. To resume from your own checkpoint instead, leave out resume='must' and call "
+        f"the EMA '{name}' cannot be resumed: {loss}. Restart on the same nodes as before, or pass their daemons' URLs "
+        "as former_urls=. If your checkpoint has the EMA, you can instead drop resume='must' and call "
         "ema.load_state_dict(state) on all ranks"
     )
 
@@ -112,7 +109,7 @@ def report(name: str, facts: Facts, decision: Decision, cause: str, archived_run
     goes_back = decision.action in (Action.ROLL_BACK, Action.RESTORE) and kept < before
 
     def previous() -> str:
-        what = f"part of the run from step {kept + 1} to {before}" if goes_back else f"run as it was at step {before}"
+        what = f"part of the run from step {kept + 1} to {before}" if goes_back else f"previous run (at step {before})"
         if not facts.is_archiving:
             return f"The {what} is gone, because the daemon has no state directory to archive it in"
         return f"The {what} is archived; {rollback_command(name, archived_run())} restores it"
@@ -129,10 +126,10 @@ def report(name: str, facts: Facts, decision: Decision, cause: str, archived_run
     elif reason is Reason.SHARD_LOST:
         is_exact = False
         text = (
-            f"A new EMA starts, because the stored one cannot be resumed: {facts.loss}. The remaining shards are "
-            "archived, and "
+            f"A new EMA starts, because the stored one cannot be resumed: {facts.loss}. To keep the old EMA, restart "
+            "and load it from your checkpoint with ema.load_state_dict(). The remaining shards are archived; "
         )
-        text += f"{rollback_command(name, None)} restores them if you run it on each node. {EXACT}"
+        text += f"to restore them, run {rollback_command(name, None)} on each node"
     elif reason is Reason.NO_RUN and updates and facts.loaded is not None and facts.loaded.is_resumed:
         text = f"Resuming the EMA at step {updates} from the loaded state; the run's earlier scores, best versions and "
         text += "post-hoc snapshots are unavailable, because they are not in this state directory (EMAD_STATE_DIR)"
@@ -156,8 +153,8 @@ def report(name: str, facts: Facts, decision: Decision, cause: str, archived_run
         is_exact = False
         text = (
             f"Training begins at step {updates}, but the EMA is at step {before} already, and skips updates until "
-            "then. Pass rewind='back' to roll the EMA back, rewind='continue' to keep averaging from its current "
-            "values, or resume='never' to start a new one"
+            "training catches up. Pass rewind='back' to roll the EMA back, rewind='continue' to keep averaging from "
+            "its current values, or resume='never' to start a new one"
         )
     elif reason is Reason.NEWEST_WEIGHTS:
         text = f"Resuming the EMA at step {updates}"
@@ -168,8 +165,8 @@ def report(name: str, facts: Facts, decision: Decision, cause: str, archived_run
         )
     elif reason is Reason.UNTRACKED:
         text = (
-            f"Resuming the EMA at step {updates}, because the weights resemble the run (judged approximately, because "
-            "that run was imported or has no checksums)"
+            f"Resuming the EMA at step {updates}, because the weights resemble the stored run. If this is a new "
+            "training run, pass resume='never'"
         )
     elif reason is Reason.ASKED and is_auto_resume:
         text = f"Resuming the EMA at step {updates}; resume='never' starts a new one"
@@ -187,11 +184,11 @@ def report(name: str, facts: Facts, decision: Decision, cause: str, archived_run
             text += f". {previous()}"
         if reason is Reason.PROBABLY_OWN_STATE:
             text += (
-                ". The state does not record which run saved it, so emad assumes the current run, and keeps that "
-                "run's scores up to this step"
+                ". The state does not name its run, so emad assumes that it belongs to the run stored under this "
+                "name, and keeps that run's scores up to this step"
             )
     elif reason is Reason.OTHER_STATE:
-        text = f"The loaded EMA (step {updates}) comes from another run. {previous()}, with its scores"
+        text = f"The loaded EMA (step {updates}) comes from another run, and replaces the stored one. {previous()}"
     is_narrow = facts.loaded is not None and facts.loaded.is_narrow
     uses_loaded_values = updates and decision.action in (Action.RESTORE, Action.START_NEW)
     if is_narrow and uses_loaded_values:

@@ -165,13 +165,13 @@ def _leave(client: Client, name: str, run: str, rank: int, leave: Callable[[], N
                 raise note.failure
             if current and current == note.run != run:
                 text = (
-                    "'%s': The job has made no update, so emad has undone its changes to the stored EMA: the run is "
-                    "at step %d again"
+                    "'%s': The stored EMA is at step %d again, as it was before this job, because this job has made "
+                    "no update"
                 )
                 _log.warning(text, name, step, extra={"reason": "undone"})
     except Error as error:
         text = (
-            "'%s': The earlier run is safe, but still archived. This job archived it, made no update, and could not "
-            "put it back: %s. %s restores it"
+            "'%s': This job archived the earlier run, and could not put it back: %s. That run is safe; restore it "
+            "with %s"
         )
         _log.warning(text, name, error, rollback_command(name, note.run), extra={"reason": "not_undone"})

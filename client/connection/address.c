@@ -51,9 +51,9 @@ static int sockets_locate(struct client_address *address, struct reason *reason)
 
 	if (strlen(path) > path_bytes_max || directory_bytes + strlen(ATTACH_NAME) > path_bytes_max)
 		return reason_set(reason, STATUS_EARGUMENT,
-				  "the socket path %s is too long (%zu bytes): use a shorter directory. This path, "
-				  "and that of the socket %s beside it, may have at most %zu bytes",
-				  path, strlen(path), ATTACH_NAME, path_bytes_max);
+				  "the socket path %s is too long (%zu bytes): use a shorter directory. The limit is "
+				  "%zu bytes, also for the path of %s in that directory",
+				  path, strlen(path), path_bytes_max, ATTACH_NAME);
 	address->socket_path = path;
 	if (asprintf(&address->attach_path, "%.*s%s", (int)directory_bytes, path, ATTACH_NAME) < 0)
 		address->attach_path = NULL;

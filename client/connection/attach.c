@@ -26,8 +26,8 @@ static int attach_errno(const char *path, int error, struct reason *reason)
 	case EACCES:
 	case EPERM:
 		return reason_set(reason, -EACCES,
-		                  "uid %u may not connect to %s: join the socket's group ('emactl doctor' shows "
-		                  "how), or set EMAD_SOCKET to a daemon of your own",
+		                  "you (uid %u) may not connect to %s: join the socket's group ('emactl doctor' "
+				  "shows how), or set EMAD_SOCKET to a daemon of your own",
 		                  (unsigned)geteuid(), path);
 	case ENOENT:
 	case ECONNREFUSED:

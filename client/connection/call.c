@@ -24,9 +24,8 @@ int client_process_check(pid_t opened_by, struct reason *reason)
 	if (here == opened_by)
 		return 0;
 	return reason_set(reason, STATUS_EFORKED,
-	                  "this connection was opened by process %d and cannot be used in its forked child %d: start "
-	                  "the child with exec (in Python: multiprocessing's 'spawn' or 'forkserver'), and connect "
-	                  "there",
+	                  "this connection was opened by process %d and cannot be used in its forked child %d. Start "
+			  "the child with multiprocessing's 'spawn' or 'forkserver' (in C: exec), and connect there",
 	                  (int)opened_by, (int)here);
 }
 
@@ -82,14 +81,13 @@ static int call_limits_check(const struct emad_client *client, size_t header_byt
 
 	if (header_bytes > header_bytes_max)
 		return reason_set(reason, STATUS_ELIMIT,
-		                  "the request's header has %zu bytes, but the daemon reads at most %" PRIu64 ": "
-		                  "pass shorter attributes or fewer EMA schedules",
+		                  "the request's header is too long for the daemon (%zu bytes, limit: %" PRIu64 "). "
+				  "Pass shorter attributes= or fewer EMA schedules",
 		                  header_bytes, header_bytes_max);
 	if (body_bytes > body_bytes_max)
 		return reason_set(reason, STATUS_ELIMIT,
-		                  "too much data for one request to the daemon. The request's body has %zu bytes, "
-		                  "the daemon reads at most %" PRIu64 ": raise body-max in emad.conf, or average "
-		                  "fewer tensors",
+		                  "too much data for one request to the daemon (%zu bytes, limit: %" PRIu64 "). "
+				  "Raise body-max in emad.conf, or average fewer tensors",
 		                  body_bytes, body_bytes_max);
 	return 0;
 }
@@ -259,7 +257,8 @@ int client_attach_open(struct emad_client *client, int64_t deadline_ms, int *ret
 		return nodes_refuse(client, reason);
 	if (!client->address->attach_path)
 		return reason_set(reason, STATUS_EARGUMENT,
-		                  "%s: memory can be shared only with a daemon on this host, through an ipc:// url",
+		                  "this operation needs shared memory, but %s is a network address. Run it on the "
+				  "daemon's host, and connect to the daemon's ipc:// address",
 		                  client->address->url);
 	deadline_ms = client_bound(client, deadline_ms);
 	code = attach_open(client->address->attach_path, deadline_ms, ret_connection, reason);

@@ -33,8 +33,8 @@ static int link_process_check(struct reason *reason)
 	if (atomic_compare_exchange_strong(&link_process, &before, here) || before == here)
 		return 0;
 	return reason_set(reason, STATUS_EFORKED,
-	                  "process %d was forked from process %d, which has used emad: a child must call exec first "
-	                  "(in Python: start it with multiprocessing's 'spawn' or 'forkserver')",
+	                  "process %d cannot use emad, because it was forked from process %d, which had already used "
+			  "it. Start it with multiprocessing's 'spawn' or 'forkserver' (in C: call exec)",
 	                  (int)here, (int)before);
 }
 

@@ -52,8 +52,10 @@ static const char *credentials_doubt(const struct credentials *credentials)
 {
 	if (!credentials->authority)
 		return "";
-	return credentials->certificate ? ", and accepts the client certificate (EMAD_TLS_CERTIFICATE) and its key (EMAD_TLS_KEY)"
-	                             : ", and requires no client certificate (EMAD_TLS_CERTIFICATE)";
+	return credentials->certificate ? ". Also check your client certificate (EMAD_TLS_CERTIFICATE) and its key "
+					  "(EMAD_TLS_KEY)"
+	                             : ". If it requires a client certificate, set EMAD_TLS_CERTIFICATE and "
+				       "EMAD_TLS_KEY";
 }
 
 /* Why there is no connection, and what to do about it. */
@@ -68,7 +70,8 @@ static int link_away(const struct link *link, struct reason *reason)
 		                  link->address.url, credentials_doubt(link->options.credentials));
 	if (faccessat(AT_FDCWD, link->options.socket_path, W_OK, AT_EACCESS) < 0 && errno == EACCES)
 		return reason_set(reason, -EACCES,
-		                  "uid %u may not connect to %s: join the socket's group, or %s",
+		                  "you (uid %u) may not connect to %s: join the socket's group ('emactl doctor' "
+				  "shows how), or %s",
 		                  (unsigned)geteuid(), link->options.socket_path,
 		                  link->options.is_found ? "start a per-user daemon with 'emactl start'"
 		                                         : "set EMAD_SOCKET to a per-user daemon");
@@ -78,8 +81,8 @@ static int link_away(const struct link *link, struct reason *reason)
 		                  "use another daemon, set EMAD_SOCKET",
 		                  link->address.url);
 	return reason_set(reason, STATUS_EAWAY,
-	                  "no daemon answers at %s: start one with 'emad --runtime-dir %.*s' or 'systemctl start emad', "
-	                  "or set EMAD_SOCKET",
+	                  "no daemon answers at %s: check that address (EMAD_SOCKET). If it is right, start the "
+			  "daemon with 'emad --runtime-dir %.*s', or 'systemctl start emad' for the system service",
 	                  link->address.url, slash ? (int)(slash - link->options.socket_path) : 1, slash ? link->options.socket_path : ".");
 }
 

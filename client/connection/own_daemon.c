@@ -356,8 +356,8 @@ static int stay_note(const struct own_daemon *own, int fd, struct reason *reason
 {
 	if (pwrite(fd, USERS_FILE_STAYS, strlen(USERS_FILE_STAYS), 0) <= 0)
 		return reason_set(reason, -EIO,
-				  "the daemon may exit when it is idle: it could not be told to keep running, "
-				  "because writing %s failed: %s. Check that its disk has free space",
+				  "cannot keep the daemon running while it is idle, because writing %s failed: %s. "
+				  "Check that the disk has free space, and try again",
 				  users_path(own).text, status_text(-errno));
 	return 0;
 }

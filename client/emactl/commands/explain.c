@@ -145,7 +145,7 @@ static int rules_print(const struct emactl *emactl, const struct profile *profil
 	}
 	table_cell(table, TABLE_PLAIN, "-");
 	table_cell(table, TABLE_PLAIN, "all others");
-	table_cell(table, TABLE_PLAIN, "as the schedule's library treats them");
+	table_cell(table, TABLE_PLAIN, "what the schedule does by default");
 	putchar('\n');
 	code = table_print(table, stdout, emactl->is_colour);
 	table_destroy(table);
@@ -346,9 +346,9 @@ static int span_parse(const struct emactl *emactl, struct span *ret_span)
 	last = numbers[EXPLAIN_START] + (numbers[EXPLAIN_CALLS] - 1);
 	if (last > INT64_MAX || (numbers[EXPLAIN_STEP_DELTA] && last > INT64_MAX / numbers[EXPLAIN_STEP_DELTA]))
 		return output_error(emactl, EMAD_EARGUMENT,
-				    "the step of call %" PRIu64 " with --step-delta %" PRIu64 " exceeds the largest "
-				    "possible step, %" PRId64 ": lower --start, --calls or --step-delta",
-				    last, numbers[EXPLAIN_STEP_DELTA], INT64_MAX);
+				    "call %" PRIu64 " exceeds the largest possible step, so lower --start, --calls "
+				    "or --step-delta",
+				    last);
 	*ret_span = (struct span){
 		.start = numbers[EXPLAIN_START],
 		.count = numbers[EXPLAIN_CALLS],

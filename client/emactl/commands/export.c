@@ -201,7 +201,7 @@ static void dropped_tell(const struct emactl *emactl, struct emad_client *client
 	if (first)
 		output_note(emactl,
 			    "warning: the file will lack %zu entries of the model's state_dict, such as '%s'. The "
-			    "EMA's definition '%s' drops them%s",
+			    "EMA '%s' does not store them%s. Take them from a training checkpoint",
 		            count, first, specification, drops_buffers ? ", because its schedule does not keep buffers" : "");
 	json_decref(shown);
 	emad_free(text);
@@ -276,8 +276,8 @@ static int stored_choose(const struct emactl *emactl, struct emad_client *client
 		wanted->profile = version->profile;
 	if (score && strcmp(wanted->profile, version->profile) != 0)
 		output_note(emactl,
-		            "warning: you are not exporting the EMA with the best %s. That is '%s', and you named "
-		            "'%s'. To export the best one, give only the model's name",
+		            "warning: the EMA with the best %s is '%s', but you are exporting '%s'. To export the "
+			    "best one, give only the model's name",
 		            score, version->profile, wanted->profile);
 	return 0;
 }

@@ -40,8 +40,8 @@ static int absence_check(const struct emactl *emactl, struct emad_client *client
 	if (code)
 		return output_library_error(emactl, code);
 	return output_error(emactl, EMAD_EEXISTS,
-	                    "model '%s' exists already; choose another name, or pass --replace to archive its "
-	                    "current run and disconnect its trainer",
+	                    "model '%s' exists already; choose another name, or pass --replace. That archives its "
+			    "current run, and disconnects any job that is training it",
 	                    emactl->arguments[0]);
 }
 

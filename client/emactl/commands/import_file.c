@@ -291,8 +291,9 @@ static void profile_choose_text(const struct emactl *emactl, struct import *impo
 	import->is_schedule_assumed = !wanted && (!schedule || safetensors_metadata_get(contents, "emad.schedule_assumed"));
 	if (import->is_schedule_assumed)
 		output_note(emactl,
-			    "%s does not record its schedule: assuming '%s'. This affects only future updates. To "
-			    "choose another, pass --profile, such as --profile ema=constant:decay=0.999",
+			    "%s does not record its decay schedule: assuming '%s' for future updates. For another "
+			    "schedule, import again with --replace and, for example, --profile "
+			    "ema=constant:decay=0.999",
 			    import->source.path, schedule ? schedule : "yolo");
 }
 
@@ -309,8 +310,9 @@ static int count_choose(const struct emactl *emactl, const struct import *import
 	*ret_count = fallback;
 	if (!text && option == IMPORT_UPDATES)
 		output_note(emactl,
-			    "%s has no update count: the decay's warm-up restarts unless you pass --updates with the "
-			    "number of updates so far",
+			    "%s has no update count, so the decay's warm-up restarts if you continue training. To "
+			    "avoid that, import again with --replace --updates N, where N is the number of updates "
+			    "so far",
 			    import->source.path);
 	return text ? arguments_number(emactl, what, text, (const uint64_t[2]){0, UINT64_MAX - 1}, ret_count) : 0;
 }
@@ -341,8 +343,8 @@ static void beside_tell(const struct emactl *emactl, const struct import *import
 	if (count > 0)
 		output_note(emactl,
 			    "warning: the file seems to hold both raw and EMA weights, and all are imported as one "
-			    "model: names like '%s' (%u of %u) look like the EMA's. To import only the EMA, save it "
-			    "in a file of its own",
+			    "model: names like '%s' (%u of %u) look like the EMA's. Save the EMA in a file of its "
+			    "own, and import that with --replace",
 			    first, count, contents->entry_count);
 }
 

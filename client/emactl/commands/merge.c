@@ -50,8 +50,8 @@ static const char *inputs_word(const struct emactl *emactl)
 /* Adds a warning for each file of the newest directory that was not averaged. Returns those that the result lacks. */
 static json_t *warn_unmerged(const struct sum_report *report, json_t *warnings)
 {
-	static const char ADVICE[] = "If that file holds weights that you need, merge it separately: pass 'emactl "
-				     "merge' that file from each checkpoint";
+	static const char ADVICE[] = "If you need its weights averaged, run 'emactl merge' again on each "
+				     "checkpoint's copy of that file, all in one command";
 	json_t *omitted = json_array(), *copied = json_array(), *path;
 	size_t index;
 
@@ -88,8 +88,8 @@ static void order_note(const struct emactl *emactl, const struct emad_sum *sum)
 		output_note(emactl, "the %s are taken in the order of their steps", inputs_word(emactl));
 	else if (!merge_is_ordered(sum))
 		output_note(emactl,
-			    "the %s could not be ordered by step, so the last one named counts as the newest. List "
-			    "them oldest first",
+			    "the %s could not be ordered by step, so the last one named counts as the newest. If you "
+			    "did not list them oldest first, merge again in that order",
 		            inputs_word(emactl));
 }
 

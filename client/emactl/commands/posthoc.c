@@ -93,7 +93,8 @@ static int posthoc_report(const struct emactl *emactl, const struct posthoc *pos
 		table_write_safe(stdout, report->file);
 		printf(": %s, ", format_bytes(sum->file_bytes).text);
 	}
-	printf("std %s at step %" PRIu64 ", %zu snapshots, error %s %%", format_real(posthoc->options.std, 6).text,
+	printf("EMA length --std %s at step %" PRIu64 ", %zu snapshots, approximation error %s %%",
+	       format_real(posthoc->options.std, 6).text,
 	       sum->step, sum->part_count, format_real(100 * sum->error, ERROR_DIGITS).text);
 	if (report->file)
 		printf(", in %s", format_duration_us(report->elapsed_us).text);

@@ -262,7 +262,9 @@ static int options_read(struct publish *publish, uint64_t *ret_every, uint64_t *
 	};
 
 	if (!values[PUBLISH_LIKE] || !values[PUBLISH_TO])
-		return output_error(emactl, EMAD_EARGUMENT, "publish needs a model directory and an output directory: --like BASE --to DIR");
+		return output_error(emactl, EMAD_EARGUMENT, "publish needs --like BASE --to DIR: BASE is your "
+							    "Hugging Face model's directory, and DIR is where to "
+							    "write the EMA");
 	for (size_t i = 0; i < sizeof(numbers) / sizeof(numbers[0]); i++) {
 		char name[32];
 		const char *text = values[numbers[i].option];

@@ -148,11 +148,11 @@ def test_import_reads_what_the_package_reads(run, client, name, tmp_path):
     assert found == {"w": [2.5] * 3, "n": 4} and answer["is_schedule_assumed"]
     torch.save({"ema": {"shadow": average, "num_updates": 55, "decay": 0.5}}, tmp_path / "own.pt")
     assert imported(tmp_path / "own.pt")[0]["updates"] == 55
-    assert "pass --updates" in run("import", name, index, "--replace").stderr
+    assert "--replace --updates N" in run("import", name, index, "--replace").stderr
     torch.save({"ema": average, "updates": 7}, tmp_path / "yolo.pt")  # YOLO's checkpoints tell no schedule
     said = run("import", name, tmp_path / "yolo.pt", "--replace").stderr
-    assert "'yolo:decay=0.9999,tau=2000'. This affects only future updates" in said and "--profile" in said
-    assert "pass --updates" not in said
+    assert "'yolo:decay=0.9999,tau=2000' for future updates" in said and "--profile" in said
+    assert "--replace --updates N" not in said
     assert "exists already; choose another name, or pass --replace" in run("import", name, parts[1], status=65).stderr
 
 

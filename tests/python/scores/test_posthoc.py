@@ -448,7 +448,7 @@ def test_the_tool_makes_what_the_library_makes(run, training, tmp_path):
     assert head.split() == ["STEP", "STD", "WEIGHT", "FILE"] and blank == ""
     assert [row.split()[0] for row in rows] == [str(part.step) for part in made.parts]
     assert rows[-1].split()[1] in ("0.05", "0.1") and rows[-1].endswith(made.parts[-1].path)
-    assert last.startswith(f"{tmp_path}/out: ") and "std 0.15 at step 2048, 16 snapshots, error" in last
+    assert last.startswith(f"{tmp_path}/out: ") and "std 0.15 at step 2048, 16 snapshots, approximation error" in last
     assert "16 snapshots after step 2048 are skipped" in result.stderr
     assert run("verify", tmp_path / "out").returncode == 0
 

@@ -292,8 +292,9 @@ START_TEST(what_may_be_meant_otherwise_on_the_command_line_and_in_the_environmen
 	ck_assert_int_eq(setenv("RUNTIME_DIRECTORY", "/run/a:/run/b", 1), 0);
 	ck_assert_int_eq(run(print), 0);
 	ck_assert_int_eq(unsetenv("RUNTIME_DIRECTORY"), 0);
-	expect_said("emad: the environment's RUNTIME_DIRECTORY: runtime-dir=/run/a:/run/b: ':' was taken as a character of the path");
-	expect_said("/~/ema: '~' was taken as a character of the path");
+	expect_said("emad: the environment's RUNTIME_DIRECTORY: runtime-dir=/run/a:/run/b: "
+	            "':' was taken literally, as part of the path");
+	expect_said("/~/ema: '~' was taken literally, as part of the path");
 	expect_said("emad: --http-listen is given several times, and only the last one is used: 127.0.0.1:2 (write a list with commas)\n");
 	ck_assert_ptr_null(strstr(said, "--slots is given"));
 }

@@ -69,8 +69,8 @@ static bool path_is_doubtful(const struct config_key *key, const char *path, str
 	if (!at)
 		return false;
 	reason_set(ret_why, 0,
-	           "%s=%.100s: '%c' was taken as a character of the path: correct the path, or, if it is intended, "
-	           "quote the path in the configuration file",
+	           "%s=%.100s: '%c' was taken literally, as part of the path. Write out one full path, or, if "
+	           "this one is right, quote it in the configuration file",
 	           key->name, path, *at);
 	return true;
 }
@@ -191,7 +191,8 @@ static bool seconds_are_doubtful(const struct config_key *key, const char *text,
 	(void)quantity_parse(QUANTITY_TIME_MS, key->fallback, &usual_ms);
 	if (ms <= 10 * usual_ms || ms % 1000000 != 0 || is_hours || text[strspn(text, "0123456789")])
 		return false;
-	reason_set(ret_why, 0, "%s=%.40s is in seconds: write %.40sms for milliseconds, or %.40ss", key->name, text, text, text);
+	reason_set(ret_why, 0, "%s=%.40s is read as seconds: write %.40sms for milliseconds, or %.40ss for seconds",
+	                       key->name, text, text, text);
 	return true;
 }
 
@@ -213,7 +214,8 @@ static bool bits_are_doubtful(const struct config_key *key, const char *text, ui
 		return false;
 	config_format_number(key, bytes, whole, sizeof whole);
 	config_format_number(key, bytes / 8, eighth, sizeof eighth);
-	reason_set(ret_why, 0, "%s=%.40s is in bytes: write %s, or %s if bits are meant", key->name, text, whole, eighth);
+	reason_set(ret_why, 0, "%s=%.40s is read as bytes: write %s if you mean bytes, or %s if you mean bits",
+	                       key->name, text, whole, eighth);
 	return true;
 }
 

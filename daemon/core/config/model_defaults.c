@@ -82,7 +82,7 @@ const char *defaults_pattern_read(char *text)
 			return "lacks a pattern, or has an unmatched quote";
 		if (strpbrk(pattern, "|;(){}<>$^&#%~'`\\"))
 			return "has a character that is not allowed in model names: separate patterns with ', ', and "
-			       "negate a set as [!a-z]";
+			       "write [!a-z] instead of [^a-z]";
 		if (pattern == word && strchr(pattern, ' '))
 			return "is ambiguous: quote a name that contains a space, or separate names with ', '";
 		if (out > text) {

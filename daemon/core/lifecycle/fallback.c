@@ -55,7 +55,7 @@ void fallback_sweep(struct service *service, const struct instant *now, struct m
 	    !(job = replace_restore_job(model->name, run)))
 		return;
 	service_event(service, EVENT_NOTICE, model->name, 0,
-		      "%s: its trainer has died before its first update, so the previous run of that name is being "
+		      "%s: the new job has died before its first update, so the previous run of that name is being "
 		      "restored",
 		      model->name);
 	service_remove(service, model);

@@ -363,9 +363,8 @@ int loader_check(const struct service *service, const char *name, struct reason 
 	if (!unloaded.exists)
 		return !why[0] ? 0
 			       : reason_set(reason, STATUS_EBUSY,
-					    "cannot check whether model '%s' is on disk: %.300s. No stored run is "
-					    "replaced while the daemon tries again. Check the state directory and "
-					    "its disk",
+					    "cannot check whether model '%s' is on disk: %.300s. Check the state "
+					    "directory and its disk. The daemon tries again by itself",
 					    name, why);
 	switch (unloaded.error) {
 	case LOAD_NO_ROOM:

@@ -49,8 +49,8 @@ int replace_archive_copy(struct call *call, struct model *model)
 		return code;
 	if (result && result->status != 0)
 		return reason_set(&call->reason, result->status,
-		                  "the request failed, and nothing was changed: emad must first archive step "
-		                  "%" PRIu64 " of '%s', and could not. Cause: %s",
+		                  "nothing was changed, because the current EMA (step %" PRIu64 " of '%s') could not "
+		                  "be backed up first: %s",
 		                  newest->step, model->name, store_job_message(result));
 	/* A trainer that is still running may have pushed since. */
 	if (result)
@@ -212,10 +212,10 @@ void replace_sweep(struct service *service, struct model *model)
 	if (has_failed && replace_undo_restore(service, model))
 		return;
 	service_event(service, has_failed ? EVENT_WARNING : EVENT_NOTICE, model->name, 0,
-		      "%s: %s. The EMA returns to its state on disk, because its trainer exited before it had "
-		      "finished loading saved weights",
+		      "%s: the EMA returns to its last checkpoint, because the job exited while loading weights into "
+		      "it. %s",
 		      model->name,
-		      has_failed ? "the newest steps and scores are lost, as they could not be written"
-		                 : "the partly loaded weights are discarded");
+		      has_failed ? "Later steps and scores are lost, as they could not be written to disk"
+		                 : "The partly loaded weights are discarded");
 	service_remove(service, model);
 }

@@ -125,22 +125,22 @@ static void applied_log(struct service *service, const struct store_job *job)
 		return;
 	if (job->status != 0 && undo->noted_count > 0)
 		service_event(service, EVENT_ERROR, job->name, job->status,
-			      "%s: the previous run could not be restored after a job loaded saved weights and "
-			      "exited without training (%s). Restore it with 'emactl rollback %s --run "
+			      "%s: a job archived the previous run and exited without training. That run could not "
+			      "be restored automatically (%s). Restore it with 'emactl rollback %s --run "
 			      "%016" PRIx64 "'",
 			      job->name, store_job_message(job), shell_word(job->name).text, undo->noted[0].id);
 	else if (job->status != 0)
 		service_event(service, EVENT_ERROR, job->name, job->status,
-			      "%s: the previous run could not be restored after a job loaded saved weights and "
-			      "exited without training (%s). Find its ID with 'emactl history %s', then run 'emactl "
-			      "rollback %s --run ID'",
+			      "%s: a job archived the previous run and exited without training. That run could not "
+			      "be restored automatically (%s). Find its ID with 'emactl history %s', then run "
+			      "'emactl rollback %s --run ID'",
 			      job->name, store_job_message(job), shell_word(job->name).text,
 			      shell_word(job->name).text);
 	else if (undo->noted_count > 0)
 		service_event(service, job->reason.text[0] ? EVENT_WARNING : EVENT_NOTICE, job->name, 0,
-			      "%s: its trainer has %s before its first update, so the previous run %016" PRIx64 " is "
+			      "%s: the new job has %s before its first update, so the previous run %016" PRIx64 " is "
 			      "restored, at step %" PRIu64 "%s%s",
-			      job->name, undo->may_return ? "died" : "left", undo->noted[0].id, undo->step,
+			      job->name, undo->may_return ? "died" : "ended", undo->noted[0].id, undo->step,
 			      job->reason.text[0] ? ", but " : "", job->reason.text);
 }
 

@@ -52,10 +52,9 @@ static int sizes_make(struct model *model, bool has_begun, struct reason *reason
 	           __builtin_add_overflow(all, bytes, &all) || all > INT64_MAX;
 	if (overflow)
 		return reason_set(reason, STATUS_ELIMIT,
-		                  "model '%s' is too large: %" PRIu32 " versions of %" PRIu64 " bytes and "
-		                  "%" PRIu32 " buffers for incoming weights need more than 2^63 bytes; check the "
-		                  "tensors' shapes",
-		                  model->name, model->slot_count, model->geometry->slot_bytes, model->stage_count);
+		                  "model '%s' is too large: it would need more than 2^63 bytes; check the tensors' "
+		                  "shapes",
+		                  model->name);
 	model->base_bytes = sum + first_stage_count(model) * stage_bytes;
 	(void)holes_slots(model->geometry, model->slot_count, !model->grows, model->segments.slots);
 	return 0;

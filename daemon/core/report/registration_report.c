@@ -105,8 +105,9 @@ bool registration_prefix(const struct manifest *here, const struct manifest *mod
 		(void)reason_set(reason, STATUS_EMANIFEST,
 		                 "the tensor names %s begin with '%.*s', and those %s do not, so no tensor can be "
 		                 "resumed",
-		                 there > 0 ? "in the stored run" : "here", (int)(bytes < 60 ? bytes : 60), name,
-		                 there > 0 ? "here" : "in the stored run");
+		                 there > 0 ? "in the stored run" : "in your model",
+		                 (int)(bytes < 60 ? bytes : 60), name,
+		                 there > 0 ? "in your model" : "in the stored run");
 	return bytes > 0;
 }
 

@@ -218,7 +218,7 @@ def test_an_average_is_not_lost_to_a_prefix(run, client, name, tmp_path):
         client.trainer(name, other, resume="adapt").close()
     client.trainer(name, START, resume="never").close()
     longer = {"net." + key: array for key, array in START.items()}
-    with pytest.raises(emad.ManifestError, match=r"here begin with 'net\.'"):
+    with pytest.raises(emad.ManifestError, match=r"in your model begin with 'net\.'"):
         client.trainer(name, longer, resume="adapt")
 
 

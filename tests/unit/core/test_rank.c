@@ -215,7 +215,8 @@ START_TEST(another_epoch_or_client_is_fenced)
 
 	for (size_t i = 0; i < sizeof others / sizeof others[0]; i++) {
 		ck_assert_int_eq(rank_push(&record, STAGES, NULL, &others[i], &answer, &reason), STATUS_EFENCED);
-		ck_assert_msg(strstr(reason.text, "registration 3) with the same name and rank") != NULL, "%s", reason.text);
+		ck_assert_msg(strstr(reason.text, "another job with the same name and rank") != NULL, "%s",
+		              reason.text);
 	}
 	ck_assert_mem_eq(&record, &before, sizeof record);
 	ck_assert_uint_eq(answer.step, 99);

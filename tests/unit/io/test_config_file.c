@@ -174,7 +174,7 @@ static const struct {
 	{ "[model a, b,]\nslots=3\n", 1, "[model a, b,] is ambiguous" },
 	/* Meant otherwise than it would be taken. */
 	{ "[model a|b]\nslots=3\n", 1, "[model a|b] has a character that is not allowed in model names: separate patterns with ', '" },
-	{ "[model run[^0-9]]\nslots=3\n", 1, "negate a set as [!a-z]" },
+	{ "[model run[^0-9]]\nslots=3\n", 1, "write [!a-z] instead of [^a-z]" },
 	{ "[daemon]\nstate-dir=/srv/ema;\n", 2, "state-dir=/srv/ema;: expected an absolute path" },
 	{ "[network]\ntls-key=/etc/emad/key.pem,\n", 2, "an absolute path or the name of a credential" },
 	{ "[checkpoint]\ncheckpoint-updates=1.000\n", 2, "(if the '.' is a thousands separator, remove it)" },
@@ -236,8 +236,9 @@ static const struct {
 	{ "[model a]\nprofiles=ema=yolo ; slow swa\n", 2, "[model] profiles: 'slow swa' after the ';'" },
 	{ "[model a]\nguards=nonfinite=refuse ; loss_max 10\n", 2, "[model] guards: 'loss_max 10' after the ';'" },
 	/* Paths as a shell, a unit and a browser have them. */
-	{ "[daemon]\nstate-dir=/home/${USER}/ema\n", 2, "[daemon] state-dir=/home/${USER}/ema: '$' was taken as a character of the path: "
-	  "if it is intended, quote the path in the configuration file" },
+	{ "[daemon]\nstate-dir=/home/${USER}/ema\n", 2,
+	  "[daemon] state-dir=/home/${USER}/ema: '$' was taken literally, as part of the path. "
+	  "Write out one full path, or, if this one is right, quote it in the configuration file" },
 	{ "[daemon]\nstate-dir=/var/lib/ema/%i\n", 2, "'%' was taken" },
 	{ "[daemon]\nstate-dir=/srv/my\\ disk\n", 2, "'\\' was taken" },
 	{ "[daemon]\nstate-dir=/srv/\"my disk\"/ema\n", 2, "'\"' was taken" },
@@ -275,12 +276,14 @@ static const struct {
 	                                                     "push-users=" },
 	/* Numbers without a unit, and those that another program has made of an octal one. */
 	{ "[checkpoint]\ncheckpoint-bandwidth=200\n", 2, "checkpoint-bandwidth=200 is in bytes: write 200M" },
-	{ "[checkpoint]\ncheckpoint-bandwidth=200Mb\n", 2, "checkpoint-bandwidth=200Mb is in bytes: write 200M, or 25M if bits are meant" },
+	{ "[checkpoint]\ncheckpoint-bandwidth=200Mb\n", 2,
+	  "checkpoint-bandwidth=200Mb is read as bytes: write 200M if you mean bytes, or 25M if you mean bits" },
 	{ "[limits]\nmemory-max-per-user=25\n", 2, "memory-max-per-user=25 is in bytes" },
 	{ "[limits]\nmemory-max=16.000M\n", 2, "'.' was read as a decimal point; if it is a thousands" },
 	{ "[limits]\nmemory-max=16.384M\n", 2, "'.' was read as a decimal point; if it is a thousands" },
 	{ "[checkpoint]\ncheckpoint-interval=1.800\n", 2, "'.' was read as a decimal point; if it is a thousands" },
-	{ "[limits]\nlease-min=30000\n", 2, "lease-min=30000 is in seconds: write 30000ms for milliseconds, or 30000s" },
+	{ "[limits]\nlease-min=30000\n", 2,
+	  "lease-min=30000 is read as seconds: write 30000ms for milliseconds, or 30000s for seconds" },
 	{ "[access]\nsocket-mode=432\n", 2, "socket-mode=0432: the daemon's own user cannot connect" },
 	{ "[access]\nsocket-mode=0640\n", 2, "socket-mode=0640: the group cannot connect" },
 	/* Sections that are never used. */

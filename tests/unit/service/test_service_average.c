@@ -399,7 +399,7 @@ static void yesterday_stays(void)
 	     "another run (step 9) has appeared on disk under");
 	left = load_note_find(host.service, "net");
 	ck_assert_ptr_nonnull(left);
-	says(left->why.text, "To archive it and start anew, restart with resume=never");
+	says(left->why.text, "To archive the run on disk and start anew, restart with resume=never");
 	ck_assert(disk_has(disk, DIRECTORY, "00000000000000000009-"));
 	ck_assert(!disk_has(disk, DIRECTORY, "00000000000000000009-00000000000000000002."));
 	ck_assert(!disk_has(disk, ALL, "net%%old-"));

@@ -439,8 +439,8 @@ START_TEST(a_norm_that_jumps_is_refused)
 	fill(2, bits_of(2.2F));
 	answer = push(12, "norm-jump");
 	says(answer->refusal,
-	     "step 12 was refused: the norm of tensor 'tail' went from 4.2 to 6.6, a relative change of 0.5714"
-	     ", above norm_jump 0.5");
+	     "step 12 was refused: the norm of tensor 'tail' went from 4.2 to 6.6, a larger relative change"
+	     " than norm_jump=0.5 allows");
 	/* A norm is compared with that of the latest snapshot that was averaged, step 11. */
 	says(push(13, "norm-jump")->refusal, "from 4.2 to 6.6");
 	fill(2, bits_of(0.5F));
@@ -469,7 +469,7 @@ START_TEST(a_tensor_that_becomes_zero_has_jumped)
 	ones(&bad_cases[2]);
 	push(10, "started");
 	fill(2, 0);
-	says(push(11, "norm-jump")->refusal, "the norm of tensor 'tail' went from 3 to 0, a relative change of 1");
+	says(push(11, "norm-jump")->refusal, "the norm of tensor 'tail' went from 3 to 0, a larger relative change");
 	ck_assert_uint_eq(newest()->step, 10);
 }
 END_TEST

@@ -59,15 +59,11 @@ int rank_holds(const struct rank_record *record, uint64_t client, uint64_t epoch
 		                  "model's current run: recreate the EMA, or restart the job");
 	if (!rank_is_held(record))
 		return reason_set(reason, STATUS_EFENCED,
-		                  "this trainer (registration %" PRIu64 ") can no longer update the EMA, because a "
-		                  "newer trainer is taking over its name and rank. If that is a mistake, stop the "
-		                  "newer job and restart this job",
-		                  epoch);
+		                  "this job can no longer update the EMA, because a newer job is taking over its "
+		                  "name. To run both, restart this job with another name");
 	return reason_set(reason, STATUS_EFENCED,
-	                  "this trainer (registration %" PRIu64 ") was replaced by another trainer (registration "
-	                  "%" PRIu64 ") with the same name and rank, and can no longer update the EMA. If that is a "
-	                  "mistake, stop the other job and restart this job",
-	                  epoch, record->epoch);
+	                  "this job can no longer update the EMA: it was replaced by another job with the same name "
+	                  "and rank. To run both, restart this job with another name");
 }
 
 /* The outcome of an answer, whose record must not be empty. */
@@ -179,9 +175,9 @@ int rank_push(struct rank_record *record, uint32_t stage_count, const uint64_t *
 	}
 	if (push->sequence < push->sequence_min)
 		return reason_set(reason, STATUS_ETIMEOUT,
-		                  "update request %" PRIu64 " (step %" PRIu64 ") is ignored, because it was delayed "
-		                  "and arrived after the trainer's later request %" PRIu64,
-		                  push->sequence, push->step, push->sequence_min);
+		                  "the update of step %" PRIu64 " is ignored, because it was delayed and arrived "
+		                  "after the trainer's later request",
+		                  push->step);
 	ret_answer->outcome = OUTCOME_ACCEPTED;
 	stage = &record->stages[push->stage];
 	stage->step = push->step;

@@ -449,8 +449,8 @@ static bool keep_more(struct model *model, struct counters *counters, struct rea
 		first++;
 	if (!model->update.keeping.text[0])
 		reason_set(&model->update.keeping, STATUS_EREFUSED,
-		           "step %" PRIu64 ": tensor '%.150s' was skipped (%" PRIu32 " tensors in total), because it "
-		           "has NaN or infinite values on another node. The other tensors were averaged",
+		           "step %" PRIu64 ": tensor '%.150s' was skipped, because it has NaN or infinite values on "
+		           "another node. All tensors but %" PRIu32 " were averaged",
 		           model->update.next.step, model->manifest->tensors[first].name, count);
 	model->update.apply.kept = model->update.kept;
 	model->update.awaits_votes = false;

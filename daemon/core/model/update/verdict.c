@@ -164,10 +164,10 @@ static bool jump_find(const struct model *model, const bool *kept, struct reason
 		if (fabs(now - before) <= model->facts.guards.norm_jump * before)
 			continue;
 		reason_set(reason, STATUS_EREFUSED,
-		           "step %" PRIu64 " was refused: the norm of tensor '%.150s' went from %.6g to %.6g, a "
-		           "relative change of %.4g, above norm_jump %.6g; the EMA is unchanged",
+		           "step %" PRIu64 " was refused: the norm of tensor '%.150s' went from %.6g to %.6g, a larger "
+		           "relative change than norm_jump=%.6g allows; the EMA is unchanged",
 		           model->update.next.step, model->manifest->tensors[t].name, before, now,
-		           fabs(now - before) / before, model->facts.guards.norm_jump);
+		           model->facts.guards.norm_jump);
 		return true;
 	}
 	return false;

@@ -223,7 +223,7 @@ static void title_print(const struct emactl *emactl, const json_t *run)
 		printf(", run ");
 		table_write_safe(stdout, id);
 	}
-	printf("\nS: c newest, m in memory; d on disk, k on disk and marked to stay, x damaged, a quarantined; s snapshot\n");
+	printf("\ncolumn S: c=newest, m=in memory, d=on disk, k=kept on disk, x=damaged, a=quarantined, s=snapshot\n");
 }
 
 static int history_print(const struct emactl *emactl, json_t *answer, bool is_brief)
@@ -247,7 +247,7 @@ static int history_print(const struct emactl *emactl, json_t *answer, bool is_br
 		                  COUNT_OF(SCORED_FACTS) - !isatty(STDOUT_FILENO));
 	if (!code)
 		code = is_brief ? summary_print(emactl, "EMA snapshots on disk ('emactl history --all' lists them)", snapshots)
-		                : rows_print(emactl, "EMA snapshots on disk (snapshot=)", snapshots, SNAPSHOT_FACTS,
+		                : rows_print(emactl, "EMA snapshots on disk", snapshots, SNAPSHOT_FACTS,
 		                             COUNT_OF(SNAPSHOT_FACTS));
 	left_out_print(answer, "snapshots_left_out");
 	if (!code)
@@ -366,9 +366,9 @@ static void rollback_print(const struct emactl *emactl, const struct emad_rolled
 		       "%" PRIu64 " updates)\n",
 		       back->step_before, back->step, back->taken, source, back->updates);
 	else
-		printf(" rolled back from step %" PRIu64 " to step %" PRIu64 " (version %" PRIu64 " %s is now version "
-		       "%" PRIu64 ", with %" PRIu64 " updates)\n",
-		       back->step_before, back->step, back->taken, source, back->version, back->updates);
+		printf(" rolled back from step %" PRIu64 " to step %" PRIu64 " (found %s). The EMA now has "
+		       "%" PRIu64 " updates\n",
+		       back->step_before, back->step, source, back->updates);
 }
 
 static int rollback_ask(const struct emactl *emactl, struct emad_client *client, uint64_t step, struct emad_rolled_back *ret_back)
@@ -419,8 +419,8 @@ static int rollback_run(struct emactl *emactl)
 		rollback_print(emactl, &back);
 	if (!status && !is_aside && back.step < step && step < back.step_before)
 		output_note(emactl,
-		            "the nearest earlier step was chosen, because step %" PRIu64 " is neither in memory nor "
-		            "a checkpoint. A rollback cannot use best versions or post-hoc snapshots",
+		            "the nearest earlier step was chosen, because step %" PRIu64 " has no checkpoint and is "
+		            "not in memory. 'emactl history' lists the checkpoints",
 		            step);
 	emad_client_close(client);
 	return status;

@@ -91,7 +91,8 @@ static void best_print(const struct scored_name *name)
 		printf(": no value is finite\n");
 		return;
 	}
-	printf(": the %s is %s, of %s at step %" JSON_INTEGER_FORMAT "%s", json_is_true(json_object_get(name->row, "lower")) ? "lowest" : "highest",
+	printf(": the %s is %s, reached by %s at step %" JSON_INTEGER_FORMAT "%s",
+	       json_is_true(json_object_get(name->row, "lower")) ? "lowest" : "highest",
 	       format_real(value_of(name->best), DIGITS).text, profile_of(name->best), step_of(name->best),
 	       kept ? ", on disk as " : ", not on disk");
 	table_write_safe(stdout, kept ? kept : "");

@@ -112,7 +112,8 @@ static void title_make(struct show *show, const json_t *status, size_t model_cou
 	const json_int_t memory = json_integer_value(json_object_get(status, "memory_bytes"));
 	const json_int_t memory_max = json_integer_value(json_object_get(status, "memory_bytes_max"));
 
-	snprintf(show->title, sizeof(show->title), "%s, up %s, %zu model%s in memory, %s of %s", agent ? agent : "emad",
+	snprintf(show->title, sizeof(show->title), "%s, up %s, %zu model%s in memory, using %s of %s",
+	         agent ? agent : "emad",
 		 format_duration_us((uint64_t)(uptime_ms > 0 ? uptime_ms : 0) * 1000).text, model_count,
 		 model_count == 1 ? "" : "s", format_bytes((uint64_t)(memory > 0 ? memory : 0)).text,
 		 format_bytes((uint64_t)(memory_max > 0 ? memory_max : 0)).text);

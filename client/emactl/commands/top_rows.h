@@ -13,10 +13,10 @@
 
 /* X(NAME, letter, what it means). A row shows the first that holds. */
 #define TOP_STATES(X)                                                                                                 \
-	X(ERROR, 'E', "pushes are rejected, values are not finite, or a file could not be written")                 \
+	X(ERROR, 'E', "updates are rejected, values are not finite, or a file could not be written")                 \
 	X(WAITING, 'W', "a rank is missing: the others wait for it")                                                  \
-	X(LAGGING, 'L', "every stage of a rank is full: the daemon is slower than its trainer")                       \
-	X(NEW, 'N', "no push has been applied yet")                                                               \
+	X(LAGGING, 'L', "the daemon cannot keep up with the updates, so training has to wait")                        \
+	X(NEW, 'N', "no update has been applied yet")                                                               \
 	X(RUNNING, 'R', "the EMA is updated")                                                                         \
 	X(IDLE, 'I', "no trainer is connected, or there was no update for ten seconds")
 

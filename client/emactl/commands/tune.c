@@ -205,9 +205,10 @@ static int trial_run(struct tune *tune, const struct emad_trial *trial, const ch
 		is_repeated |= before.trials[i].std == trial->std;
 	candidate.step = before.step;
 	if (is_repeated)
-		snprintf(candidate.title, sizeof(candidate.title), "std %g again", trial->std);
+		snprintf(candidate.title, sizeof(candidate.title), "relative EMA length %g again", trial->std);
 	else
-		snprintf(candidate.title, sizeof(candidate.title), "trial %" PRIu32 "/%" PRIu32 ", std %g",
+		snprintf(candidate.title, sizeof(candidate.title), "trial %" PRIu32 "/%" PRIu32 ", relative EMA "
+		         "length %g",
 			 before.trial_count + 1, before.trial_count_max, trial->std);
 	status = candidate_evaluate(tune, &candidate, before.directory, &value);
 	if (status || tune->interrupted_by)
@@ -380,7 +381,7 @@ static int range_read(const struct emactl *emactl, const char *text, struct emad
 	if (!text[bytes] || !number_parse(first, &options->std_min) || !number_parse(text + bytes + 1, &options->std_max) ||
 	    options->std_min <= 0 || options->std_max <= 0)
 		return output_error(emactl, EMAD_EARGUMENT,
-				    "--range takes two EMA lengths (std), such as 0.02:0.2, not '%s'",
+				    "--range takes two EMA lengths as fractions of the run, such as 0.02:0.2, not '%s'",
 				    text);
 	return 0;
 }

@@ -180,7 +180,8 @@ static void verdict_print(const struct tune_report *report)
 		       format_real(best->value, DIGITS).text);
 		return;
 	}
-	printf("The %s %s at step %" PRIu64 " is %s, with std %s.\n", report->is_lower ? "lowest" : "highest", report->score,
+	printf("The %s %s at step %" PRIu64 " is %s, with a relative EMA length (std) of %s.\n",
+	       report->is_lower ? "lowest" : "highest", report->score,
 	       report->info.step, format_real(best->value, DIGITS).text, format_real(best->std, DIGITS).text);
 	printf("For the next run, pass ");
 	table_write_safe(stdout, report->advice);
@@ -230,7 +231,7 @@ static void stored_print(const struct tune_report *report)
 
 	if (!stored->profile)
 		return;
-	printf("The run's best score is %s %s, of %s at step %" PRIu64 ".\n", report->score,
+	printf("The run's best score is %s %s, reached by %s at step %" PRIu64 ".\n", report->score,
 	       format_real(stored->value, DIGITS).text, stored->profile, stored->step);
 	if (!is_stored_better(report))
 		return;
@@ -260,7 +261,8 @@ int tune_report_print(const struct emactl *emactl, const struct tune_report *rep
 		printf("Wrote ");
 		table_write_safe(stdout, report->file);
 		if (!*report->advice)
-			printf(", with std %s", format_real(report->info.best->std, DIGITS).text);
+			printf(", with a relative EMA length (std) of %s",
+			       format_real(report->info.best->std, DIGITS).text);
 		putchar('\n');
 	}
 	if (*report->advice)

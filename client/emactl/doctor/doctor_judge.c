@@ -47,8 +47,8 @@ static void get_right(struct doctor_finding *finding, const struct doctor_facts 
 		           "[network] in %s)",
 		           doctor_settings(facts));
 	else
-		doctor_fix(finding, "compare EMAD_TLS_CA, EMAD_TLS_CERTIFICATE and EMAD_TLS_KEY with tls-certificate= and tls-ca= under "
-		           "[network] in the daemon's %s", doctor_settings(facts));
+		doctor_fix(finding, "check that your EMAD_TLS_CA, EMAD_TLS_CERTIFICATE and EMAD_TLS_KEY fit the "
+		           "daemon's certificates, which its %s names", doctor_settings(facts));
 }
 
 static void judge_daemon(const struct doctor_facts *facts, struct doctor_findings *findings)
@@ -132,7 +132,8 @@ static void judge_files(const struct doctor_facts *facts, struct doctor_findings
 		doctor_fix(finding, "echo '%s hard nofile 65536' | sudo tee /etc/security/limits.d/emad.conf   # log in again, then: emactl stop",
 		           facts->user);
 	else
-		doctor_fix(finding, "sudo systemctl edit emad   # [Service] LimitNOFILE=65536, then: sudo systemctl restart emad");
+		doctor_fix(finding, "sudo systemctl edit emad   # add LimitNOFILE=65536 under [Service], then: sudo "
+		           "systemctl restart emad");
 }
 
 /* ---- memory ------------------------------------------------------------------------------------------------------ */
@@ -155,7 +156,7 @@ static void judge_resources(const struct doctor_facts *facts, struct doctor_find
 		doctor_find(findings, "memory limit", DOCTOR_OK, "%s (memory-max: %s), out of %s in %s",
 		            format_bytes(facts->memory_bytes_max).text, facts->memory_origin,
 		            format_bytes(is_group ? facts->group_bytes_max : facts->memory_total_bytes).text,
-		            is_group ? "the daemon's control group" : "the host");
+		            is_group ? "the daemon's job, container or service" : "the host");
 }
 
 static void judge_memory(const struct doctor_facts *facts, struct doctor_findings *findings)
@@ -173,12 +174,14 @@ static void judge_memory(const struct doctor_facts *facts, struct doctor_finding
 		lower_memory(finding, facts, total / 5 * 4);
 	} else if (left > facts->memory_available_bytes) {
 		finding = doctor_find(findings, "memory", DOCTOR_WARN,
-		               "the daemon uses %s and may use %s more (memory-max is %s), but only %s are available",
-		               format_bytes(used).text, format_bytes(left).text, format_bytes(most).text,
+		               "the host may run out of memory: the daemon is allowed %s more, but only %s are "
+		               "available",
+		               format_bytes(left).text,
 		               format_bytes(facts->memory_available_bytes).text);
 		lower_memory(finding, facts, (used + facts->memory_available_bytes) / 5 * 4);
 	} else {
-		doctor_find(findings, "memory", DOCTOR_OK, "the daemon uses %s of %s (memory-max); %s are available",
+		doctor_find(findings, "memory", DOCTOR_OK, "the daemon uses %s of %s (memory-max); the host has %s "
+		            "available",
 		     format_bytes(used).text, format_bytes(most).text, format_bytes(facts->memory_available_bytes).text);
 	}
 }
@@ -189,7 +192,8 @@ static void judge_group(const struct doctor_facts *facts, struct doctor_findings
 	struct doctor_finding *finding;
 
 	if (most == DOCTOR_UNKNOWN) {
-		doctor_find(findings, "control group", DOCTOR_OK, "no control group limits the daemon's memory");
+		doctor_find(findings, "control group", DOCTOR_OK, "no job, container or service limits the daemon's "
+		            "memory");
 	} else if (facts->memory_bytes_max > most) {
 		finding = doctor_find(findings, "control group", DOCTOR_FAIL,
 		               "the daemon may use %s (memory-max), but is killed at %s, the memory limit of its "
@@ -197,12 +201,13 @@ static void judge_group(const struct doctor_facts *facts, struct doctor_findings
 		               format_bytes(facts->memory_bytes_max).text, format_bytes(most).text);
 		lower_memory(finding, facts, most / 5 * 4);
 	} else if (used != DOCTOR_UNKNOWN && used > most / 10 * 9) {
-		finding = doctor_find(findings, "control group", DOCTOR_WARN, "%s of %s are in use", format_bytes(used).text,
+		finding = doctor_find(findings, "control group", DOCTOR_WARN, "the daemon's job, container or service "
+		                      "is almost out of memory: %s of %s are in use", format_bytes(used).text,
 		               format_bytes(most).text);
 		doctor_fix(finding, "sudo systemctl set-property emad MemoryMax=%" PRIu64 "M", most / 4 * 5 >> 20);
 	} else {
 		doctor_find(findings, "control group", DOCTOR_OK,
-		            "the control group limits memory to %s, above memory-max (%s)",
+		            "the daemon's job, container or service allows %s, enough for the daemon's own limit of %s",
 		     format_bytes(most).text, format_bytes(facts->memory_bytes_max).text);
 	}
 }
@@ -262,13 +267,15 @@ static void judge_state(const struct doctor_facts *facts, struct doctor_findings
 	if (!facts->is_local || !facts->state_dir[0])
 		return;
 	if (facts->state_bytes_free == DOCTOR_UNKNOWN) {
-		finding = doctor_find(findings, "state directory", DOCTOR_WARN, "%s is not accessible to user %s",
+		finding = doctor_find(findings, "state directory", DOCTOR_WARN, "not checked, because %s is not "
+		                      "accessible to user %s",
 		                      facts->state_dir, facts->user);
 		doctor_fix(finding, "sudo emactl doctor");
 	} else if (facts->process_uid != DOCTOR_UNKNOWN && facts->process_uid != 0 && !facts->maps_owners &&
 	           facts->state_uid != facts->process_uid) {
 		finding = doctor_find(findings, "state directory", DOCTOR_FAIL,
-		               "%s belongs to uid %" PRIu64 ", and the daemon runs as uid %" PRIu64, facts->state_dir,
+		               "checkpoints may fail: %s belongs to uid %" PRIu64 ", and the daemon runs as uid "
+		               "%" PRIu64, facts->state_dir,
 		               facts->state_uid, facts->process_uid);
 		doctor_fix(finding, "sudo chown -R %" PRIu64 ": %s", facts->process_uid,
 		           shell_word(facts->state_dir).text);
@@ -276,7 +283,8 @@ static void judge_state(const struct doctor_facts *facts, struct doctor_findings
 		finding = doctor_find(findings, "state directory", DOCTOR_WARN,
 		                      "only %s are free in %s; at least %s are recommended",
 		               format_bytes(facts->state_bytes_free).text, facts->state_dir, format_bytes(wanted).text);
-		doctor_fix(finding, "du -xh %s | sort -h   # or set state-dir= under [daemon] in %s to a larger disk",
+		doctor_fix(finding, "du -xh %s | sort -h   # shows what takes the space. Free some, or set state-dir= "
+		           "under [daemon] in %s to a larger disk",
 		    shell_word(facts->state_dir).text, doctor_settings(facts));
 	} else {
 		doctor_find(findings, "state directory", DOCTOR_OK, "%s are free in %s",
@@ -315,10 +323,11 @@ static void judge_persistence(const struct doctor_facts *facts, struct doctor_fi
 
 	if (!facts->state_volatile[0])
 		return;
-	finding = doctor_find(findings, "persistence", DOCTOR_WARN, "the state directory %s is %s: its checkpoints are lost with %s",
+	finding = doctor_find(findings, "persistence", DOCTOR_WARN, "the state directory %s is %s: its checkpoints "
+	                      "will be lost when %s",
 	                      facts->state_dir,
-	                      is_tmpfs ? "on a tmpfs" : "inside the container, not on a mounted volume",
-	                      is_tmpfs ? "the job, the container or the next reboot" : "the container");
+	                      is_tmpfs ? "on a tmpfs (in RAM)" : "inside the container, not on a mounted volume",
+	                      is_tmpfs ? "the job or container ends, or the host reboots" : "the container is removed");
 	if (facts->is_own)
 		doctor_fix(finding, "export EMAD_STATE_DIR=DIRECTORY   # on a disk or a mounted volume; or set state-dir= in %s",
 		           doctor_settings(facts));

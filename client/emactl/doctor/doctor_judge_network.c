@@ -26,7 +26,8 @@ static void judge_secret(const struct doctor_file *file, const char *name, const
 		doctor_find(findings, name, DOCTOR_OK, "%s=%s is provided by systemd (LoadCredential=)", key,
 		            file->path);
 	} else if (file->error == EACCES) {
-		finding = doctor_find(findings, name, DOCTOR_WARN, "%s=%s is not accessible to user %s", key,
+		finding = doctor_find(findings, name, DOCTOR_WARN, "not checked, because %s=%s is not accessible to "
+		                      "user %s", key,
 		                      file->path, user);
 		doctor_fix(finding, "sudo emactl doctor");
 	} else if (file->error) {
@@ -64,7 +65,8 @@ static bool is_there(const struct doctor_facts *facts, const struct doctor_place
 		finding = doctor_find(findings, name, DOCTOR_FAIL, "cannot listen at %s: %s", place->name,
 		                      strerrordesc_np(place->error));
 		doctor_fix(finding,
-		           "ip address   # then change %s= in %s to a listed address", place->is_http ? "http-listen"
+		           "ip address   # lists this host's addresses; set %s= in %s to one of them",
+		           place->is_http ? "http-listen"
 		           : "listen", doctor_settings(facts));
 	}
 	return false;
@@ -83,13 +85,15 @@ static void judge_place(const struct doctor_facts *facts, const struct doctor_pl
 		            place->is_http && facts->http_token.path[0] ? ", with a token" : "");
 	} else if (place->is_http && !facts->http_token.path[0]) {
 		finding = doctor_find(findings, name, DOCTOR_WARN,
-		                      "%s is not a loopback address, and there is no token: everybody who reaches it may read every "
+		                      "%s is open to other hosts, and there is no token: everybody who reaches it may "
+		                      "read every "
 		                      "EMA", place->name);
 		doctor_fix(finding, "openssl rand -hex 32 | sudo install -m 640 -g emad /dev/stdin /etc/emad/http.token   "
-		           "# then http-token-file=/etc/emad/http.token under [http] in %s, and restart", doctor_settings(facts));
+		           "# then set http-token-file=/etc/emad/http.token under [http] in %s, and restart",
+		           doctor_settings(facts));
 	} else if (place->is_http) {
 		finding = doctor_find(findings, name, DOCTOR_WARN,
-		                      "%s is not a loopback address: the token and the EMAs travel unencrypted",
+		                      "%s is open to other hosts: the token and the EMAs travel unencrypted",
 		                      place->name);
 		doctor_fix(finding,
 		           "set http-listen=127.0.0.1:%s under [http] in %s, put an HTTPS proxy in front of it, then: "
@@ -171,6 +175,7 @@ void doctor_judge_network(const struct doctor_facts *facts, struct doctor_findin
 	             "echo trainer $(openssl rand -hex 32) push | sudo install -m 640 -g emad /dev/stdin %s", facts->user,
 	             findings);
 	judge_secret(&facts->key, "TLS key", "tls-key",
-	             "sudo install -m 640 -g emad daemon.key %s   # the key of tls-certificate=", facts->user, findings);
+	             "sudo install -m 640 -g emad daemon.key %s   # daemon.key is your certificate's private key",
+	             facts->user, findings);
 	judge_certificate(facts, findings);
 }

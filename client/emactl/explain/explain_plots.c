@@ -163,7 +163,7 @@ int explain_plot(const struct schedule *schedule, FILE *stream)
 	window_plot(weights, stream);
 	fprintf(stream, "\nmean age %s calls", grouped((int)(age + 0.5)).text);
 	if (weights[WINDOW_CALLS] >= 0.0005)
-		fprintf(stream, "; %.1f %% are still the initial weights", 100 * weights[WINDOW_CALLS]);
+		fprintf(stream, "; %.1f %% of the EMA is still the initial weights", 100 * weights[WINDOW_CALLS]);
 	fputc('\n', stream);
 	free(weights);
 	return 0;

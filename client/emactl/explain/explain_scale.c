@@ -34,7 +34,7 @@ static const char *scale_reason(const struct schedule_kind *kind, const struct s
 		return "stays: a choice";
 	if (key->is_integer)
 		return key->minimum > 0 ? "stays: this value is an interval, and the decay is scaled instead"
-					: "stays: not part of the EMA";
+					: "stays: this value does not affect the EMA";
 	return "stays: this value does not depend on the batch size";
 }
 

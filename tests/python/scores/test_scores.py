@@ -548,7 +548,7 @@ def test_emactl_scores_watches_and_exports(emactl, own_daemon, reached, trainer,
     assert run("export", name, "--best", "accuracy", "-o", str(best)).returncode == 0
     assert np.frombuffer(best.read_bytes()[-32:], np.float64)[0] == 1.25
     told = run("scores", name).stdout
-    assert "accuracy: the highest is 0.25, of ema at step 2" in told and "█" in told, told
+    assert "accuracy: the highest is 0.25, reached by ema at step 2" in told and "█" in told, told
     row = json.loads(run("scores", name, "accuracy", "--json").stdout)
     assert row["name"] == "accuracy" and row["best"]["model"] == f"{name}@2" and len(row["scores"]) == 2
     assert run("scores", name, "speed").returncode == 66

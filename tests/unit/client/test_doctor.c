@@ -148,7 +148,7 @@ END_TEST
 START_TEST(memory_that_is_promised_must_be_there)
 {
 	facts.memory_available_bytes = UINT64_C(5) << 30;
-	complains("memory", DOCTOR_WARN, "uses 2.00 GiB and may use 6.00 GiB more", "memory-max=");
+	complains("memory", DOCTOR_WARN, "is allowed 6.00 GiB more", "memory-max=");
 	facts.memory_available_bytes = UINT64_C(6) << 30;
 	ck_assert_int_eq(finding("memory")->verdict, DOCTOR_OK);
 	facts.memory_total_bytes = UINT64_C(4) << 30;
@@ -258,7 +258,7 @@ START_TEST(what_other_hosts_reach_wants_a_token_and_encryption)
 	struct doctor_place *place = only_place("0.0.0.0:9464", "9464");
 
 	place->is_http = true;
-	complains("HTTP", DOCTOR_WARN, "not a loopback address, and there is no token", "http-token-file=");
+	complains("HTTP", DOCTOR_WARN, "open to other hosts, and there is no token", "http-token-file=");
 	strcpy(facts.http_token.path, "/etc/emad/http.token");
 	complains("HTTP", DOCTOR_WARN, "unencrypted", "http-listen=127.0.0.1:9464");
 	place = only_place("tcp://10.0.0.5:7474", "7474");

@@ -149,7 +149,8 @@ static int missing_explain(const struct shard *shards, uint32_t count, const str
 	while (has_node(shards, count, anchor, node))
 		node++;
 	return reason_set(reason, STATUS_ENOVERSION,
-			  "the model is sharded over %" PRIu32 " nodes, and the shard of node %" PRIu32 " is missing",
+			  "the model is sharded over %" PRIu32 " nodes, and the shard of node %" PRIu32 " is "
+			  "missing: pass the shards of all nodes",
 			  anchor->mark.node_count, node);
 }
 

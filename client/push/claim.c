@@ -280,9 +280,9 @@ int claim_keep(struct registration *registration, int64_t deadline_ms, struct re
 
 	if (registration->claim == FENCED)
 		return reason_set(reason, STATUS_EFENCED,
-		                  "another trainer has taken over model '%s' rank %u, so this trainer (number "
-		                  "%" PRIu64 ") can no longer update the EMA: give each job its own name",
-		                  registration->model, registration->rank, registration->epoch);
+		                  "another trainer has taken over model '%s' rank %u, so this trainer can no longer "
+		                  "update the EMA: give each job its own name",
+		                  registration->model, registration->rank);
 	if (claim_stands(registration))
 		return 0;
 	/*

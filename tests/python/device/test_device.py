@@ -252,8 +252,8 @@ def test_without_page_locks_there_is_pinned_memory(device, client, name, caplog)
             assert wrong_tensors(ema, training.state()) == []
     assert [record.getMessage() for record in caplog.records if "cannot pin" in record.getMessage()] == [
         (
-            f"'{name}': {DEVICE} cannot pin shared memory, so each update makes an extra copy through pinned memory. "
-            "This costs time, but does not change the EMA"
+            f"'{name}': {DEVICE} cannot pin shared memory, so each update copies the weights twice. "
+            "Updates are slower, but the EMA is the same; no action is needed"
         )
     ]
 

@@ -72,7 +72,7 @@ def test_a_path_may_be_a_model_s_name(client: Any, name: str) -> None:
 def test_a_third_argument_without_its_name_gives_a_warning(client: Any, name: str) -> None:
     with pytest.warns(
         RuntimeWarning,
-        match=r"updates, as in YOLOv7\. YOLOv5 and Ultralytics have tau in that position, so write updates=7 or tau=7",
+        match=r"number of updates so far\. .* YOLOv5 and Ultralytics, write tau=7\. Otherwise write updates=7",
     ) as told:
         ema = ModelEMA(MODEL, 0.9, 7, name=name, client=client)
     assert told[0].filename == __file__ and ema.updates == 7

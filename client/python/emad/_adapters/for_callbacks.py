@@ -137,8 +137,9 @@ class CallbackEMA(ModelEMA):
         if not changed:
             return self
         warn(
-            f"the model of '{self.name}' has changed in {len(changed)} tensors, such as '{changed[0]}'. Tensors that are new or have "
-            "another shape start from their current values; the others keep their EMA.",
+            f"'{self.name}': {len(changed)} tensors of the model, such as '{changed[0]}', were added, removed or "
+            "changed. Tensors that are new or have another shape start from their current values; the others keep "
+            "their EMA.",
             ModelWarning,
         )
         # The new EMA takes over this one's name at the daemon. Close this one only afterwards, so that it remains

@@ -68,10 +68,10 @@ def _warns_of_third(construct: Any) -> Any:
         if len(arguments) > 2:
             third = f"{number(arguments[2], 'updates'):.15g}"
             text = (
-                f"YOLOv5 and Ultralytics have tau in that position, so write updates={third} or tau={third} to say "
-                "which you mean"
+                f"If you meant the length of the warm-up, as in YOLOv5 and Ultralytics, write tau={third}. Otherwise "
+                f"write updates={third}"
             )
-            warn(f"the third argument of ModelEMA is updates, as in YOLOv7. {text}", UsageWarning)
+            warn(f"the third argument of ModelEMA is taken as the number of updates so far. {text}", UsageWarning)
         construct(self, *arguments, **options)
 
     return call
@@ -293,9 +293,9 @@ class ModelEMA(ModuleAverage):
         self._engine.reconfigure(state=state)
         if state.updates and self._has_lost_teacher(state):
             warn(
-                f"'{self.name}': the EMA of the frozen submodule 'teacher_model' may restart from the model's values, "
-                "because distributed checkpoints omit a submodule of that name. That is harmless if its values never "
-                "change. If they do, as BatchNorm statistics may, rename the submodule",
+                f"'{self.name}': the checkpoint lacks the EMA of the frozen submodule 'teacher_model', so that part "
+                "may restart from the model's values. This is harmless unless its buffers change during training. If "
+                "they do, rename the submodule: distributed checkpoints omit that name",
                 ResumeWarning,
             )
 

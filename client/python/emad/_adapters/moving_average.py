@@ -333,7 +333,10 @@ class ExponentialMovingAverage(Adapter):
     def _as_many(self, given: Iterable[Any], what: str) -> list[Any]:
         found = list(given)
         if len(found) != len(self._names):
-            raise ValueError(f"got {len(found)} {what}, but the EMA has {len(self._names)}: {self._engine.advice()}")
+            raise ValueError(
+                f"got {len(found)} {what}, but the EMA has {len(self._names)}: they must match the parameters that "
+                f"the EMA was created from. If you changed the model on purpose, {self._engine.advice()}"
+            )
         return found
 
 
@@ -377,7 +380,7 @@ def _names_of(parameters: Sequence[torch.nn.Parameter], module: torch.nn.Module 
 def _list_of(parameters: Any) -> list[torch.nn.Parameter]:
     if isinstance(parameters, torch.nn.Module):
         raise TypeError(
-            f"parameters is a {type(parameters).__qualname__}; give model.parameters(), and the model as module="
+            f"parameters is a {type(parameters).__qualname__}; give model.parameters() instead, and add module=model"
         )
     if isinstance(parameters, torch.Tensor) or not isinstance(parameters, Iterable):
         raise refusal(parameters, "parameters", "model.parameters()")

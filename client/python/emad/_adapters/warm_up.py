@@ -79,10 +79,9 @@ class WarmUpCheck:
         else:
             warn(
                 f"after {self.updates:,} updates the EMA of '{self._name}' averages over about {reached:,.0f} of "
-                f"them, not the {length:,.0f} that decay={self._decay!r} implies, because the default warm-up is not "
-                f"over yet. Pass tau={_fitting_tau(length, self.updates)} for a run of this length, or "
-                f"schedule='constant:decay={self._decay!r}' for no warm-up. For a much longer run, pass "
-                f"tau={self._tau!r} to silence this warning",
+                f"them, not the {length:,.0f} that your decay implies, because the default warm-up is not over yet. "
+                f"Pass tau={_fitting_tau(length, self.updates)} to shorten the warm-up. If the run will be much "
+                f"longer, pass tau={self._tau!r} to silence this warning",
                 UsageWarning,
             )
 

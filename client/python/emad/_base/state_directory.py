@@ -13,7 +13,7 @@ from .._errors import Error
 _log = logging.getLogger("emad")
 
 _VOLATILE = {
-    "tmpfs": "is on a tmpfs, so the checkpoints are lost with the job, the container or the next reboot",
+    "tmpfs": "is on a tmpfs (in RAM), so its checkpoints will be lost at a reboot, or when the job or container ends",
     "container": "is in the container's own layer, not on a volume, so the checkpoints are lost with the container",
 }
 

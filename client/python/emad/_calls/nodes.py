@@ -335,8 +335,8 @@ class _Parts:
             self.boxes[tensor] = [(self.order.index(index), name, box) for index, name, box in held[tensor]]
         if missing and wish.tensors is None:  # the missing node may be the only one to hold some tensors
             raise ManifestError(
-                f"the EMA '{wish.model}' is not complete at {urls}{missing}. Pass the daemons of all nodes to "
-                "emad.Client([...])"
+                f"only part of the EMA '{wish.model}' is on the daemons that you passed ({urls}){missing}. Pass the "
+                "daemons of all nodes to emad.Client([...])"
             )
         self._elements = None if wish.module is None else _elements_of(wish.module, self.boxes)
 

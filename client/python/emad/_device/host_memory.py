@@ -180,8 +180,8 @@ class HostMemory:
                 return None
             self._pinned = {}
             _log.warning(
-                "'%s': %s cannot pin shared memory, so each update makes an extra copy through pinned memory. This "
-                "costs time, but does not change the EMA",
+                "'%s': %s cannot pin shared memory, so each update copies the weights twice. Updates are slower, but "
+                "the EMA is the same; no action is needed",
                 self._stages.model,
                 self._device.type,
             )

@@ -71,8 +71,7 @@ def _log_one_queue() -> None:
     """
     _log.warning(
         "EMA updates may slow training down, because with CUDA_DEVICE_MAX_CONNECTIONS=1 the weights cannot be fully "
-        'copied in the background. If they do, update less often, for example with every=10 (every="auto" cannot '
-        "detect this delay)"
+        "copied in the background. If they do, update less often with a fixed interval, such as every=10"
     )
 
 

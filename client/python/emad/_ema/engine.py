@@ -159,14 +159,14 @@ class Engine:
             return "averaged by rank 0 of DistributedDataParallel" + session.source.report()
         is_open = session.record.phase is Phase.PENDING and session.options.resume is None
         absent = (
-            "the EMA stored under this name has other tensors than this model"
+            "the EMA stored under this name is not resumed yet, because its tensors do not match this model's"
             if session.has_name
             else "the daemon will receive this EMA with the next update"
         )
         text = absent if session.trainer is None else session.trainer.report
         return (
             text
-            + ("; the stored EMA is resumed only if the model's weights belong to its run" if is_open else "")
+            + ("; the stored EMA will continue if you load a checkpoint of its run before training" if is_open else "")
             + session.source.report()
         )
 
@@ -674,7 +674,10 @@ class Engine:
 
     def _check_open(self) -> None:
         if self.session.is_closed:
-            raise ClosedError(f"the EMA '{self.session.name}' is closed")
+            raise ClosedError(
+                f"the EMA '{self.session.name}' is closed: make this call before close(), or inside the EMA's `with` "
+                "block"
+            )
 
     @entry
     def before_step(self, optimizers: Sequence[Any] = ()) -> None:

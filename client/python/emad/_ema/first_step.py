@@ -39,8 +39,8 @@ def open_trainer(
     except OutOfMemoryError as error:
         doubt = str(error)
     opened = register(trained=in_sizes(made.sure, sizes))
-    text = "training may run out of memory in its first step, judging by the estimated size of the optimizer state"
-    warn(f"'{name}': {text}: {doubt}", DaemonWarning)
+    text = "training may run out of memory in its first step, when the optimizer allocates its state"
+    warn(f"'{name}': {text}. By emad's estimate, {doubt}", DaemonWarning)
     return opened
 
 

@@ -570,7 +570,9 @@ static const struct {
 	int list, attach_view, registers, removes; /* the status that each request gets */
 	const char *says;                          /* the sentence of the last refusal; NULL: none */
 } access_rows[] = {
-	{"", 0, STATUS_ENOMODEL, 0, -EACCES, "uid 65534 lacks admin permission, which 'remove' needs: add it to admin-users="},
+	{"", 0, STATUS_ENOMODEL, 0, -EACCES,
+		 "uid 65534 lacks admin permission, which 'remove' needs. Ask an administrator to add you to "
+		 "admin-users="},
 	{"push-users=root\n", 0, STATUS_ENOMODEL, -EACCES, -EACCES, "admin-users="},
 	{"push-users=root 65534\n", 0, STATUS_ENOMODEL, 0, -EACCES, "admin-users="},
 	{"read-users=root\n", -EACCES, -EACCES, 0, -EACCES, "admin-users="},

@@ -245,10 +245,10 @@ static void end_between_ranks(void)
 	kill(harness.pid, SIGTERM);
 	ends_with(0);
 	ck_assert_int_ge(harness_now_ms() - begun_ms, LINGER_MS);
-	ck_assert(log_has("step 3 of rank 0 was accepted, but not averaged before shutdown: after its restart the "
-	                  "daemon will apply the step"));
-	ck_assert(log_has("step 4 of rank 0 was accepted, but not averaged before shutdown: after its restart the "
-	                  "daemon will apply the step"));
+	ck_assert(log_has("step 3 of rank 0 was accepted, but not averaged before shutdown: the EMA catches up "
+			  "after the daemon restarts"));
+	ck_assert(log_has("step 4 of rank 0 was accepted, but not averaged before shutdown: the EMA catches up "
+			  "after the daemon restarts"));
 }
 
 /* Checks that a flush tells of lost steps, and only once. */

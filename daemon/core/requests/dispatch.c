@@ -151,8 +151,8 @@ int dispatch_request(struct call *call, const uint8_t *header, size_t header_byt
 			code = handlers[request.operation](call);
 		if (code == STATUS_EFENCED && call_is_newer(call))
 			code = reason_set(&call->reason, STATUS_ENOMODEL,
-			                  "this rank can no longer update the EMA, because an older trainer with the "
-			                  "same model name reconnected first: stop that job, and restart this one");
+			                  "this job can no longer update the EMA: an older trainer with the same "
+			                  "model name reconnected first. Stop the older job, and restart this one");
 		if (code < 0)
 			rights_hide(call, code);
 	}

@@ -183,7 +183,8 @@ bool interim_send(const struct service *service, const struct instant *now, stru
 	if (progress->log_due_ms <= now->monotonic_ms) {
 		progress->log_due_ms = now->monotonic_ms + LOG_EVERY_MS;
 		service_event(service, EVENT_NOTICE, progress->base[0] ? progress->base : NULL, 0,
-			      "%s%s'%s' is waiting: %s, %" PRIu64 " of %" PRIu64 " MiB", progress->base,
+			      "%s%sthe request '%s' is waiting: %s, %" PRIu64 " of %" PRIu64 " MiB done",
+			      progress->base,
 			      progress->base[0] ? ": " : "", message_operations[waiting->operation].name, state.text,
 			      state.done_bytes >> 20, state.total_bytes >> 20);
 	}

@@ -188,7 +188,7 @@ static int profiles_change(struct call *call,
 	model->facts.managed = true;
 	saved_state_change(model);
 	service_event(call->service, EVENT_NOTICE, model->name, 0,
-	              "%s: a client changed the model's profiles (EMAs); the model now has %" PRIu32,
+	              "%s: the model's profiles (EMAs) were changed on request; it now has %" PRIu32 " of them",
 	              model->name, model->geometry->profile_count);
 	return profiles_reply(call, model);
 }
@@ -218,8 +218,8 @@ int reschedule_handle(struct call *call)
 	if (!code && (count != model->geometry->profile_count ||
 		      !geometry_is_continued(model->geometry, model->manifest, profiles, count)))
 		code = reason_set(&call->reason, STATUS_EPROFILE,
-				  "the new profiles (EMA settings) change which tensors of '%s' are kept, which is "
-				  "not possible during a run: restart training with the new profiles and "
+				  "the new profiles (EMA settings) of '%s' cannot be applied during a run, because "
+				  "they change which tensors are kept. Restart training with them, and pass "
 				  "resume=adapt",
 				  model->name);
 	if (!code)

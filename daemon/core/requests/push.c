@@ -111,11 +111,10 @@ static int gap_check(struct call *call, const struct model *model, uint64_t step
 			continue;
 		return reason_set(
 			&call->reason, STATUS_EARGUMENT,
-			"step %" PRIu64 " is too far ahead: the EMA is at step %" PRIu64 ", and would have to catch "
-			"up on %" PRIu64 " updates (the limit is %d). If steps count samples, set stride= to the "
-			"batch size (it is %" PRIu64 "). If a restart changed the step count, pass rewind=continue "
-			"to keep the EMA and count from there. If you pass weight=, scale it down",
-			step, model->facts.step, calls, GAP_CALL_COUNT_MAX, model->facts.stride);
+			"step %" PRIu64 " is too far ahead of the EMA, which is at step %" PRIu64 ". If a restart "
+			"changed the step count, pass rewind=continue to keep the EMA and count from there. If your "
+			"steps count samples, set stride= to the batch size",
+			step, model->facts.step);
 	}
 	return 0;
 }
@@ -147,12 +146,12 @@ static int refinement_make(struct call *call, const struct model *model, const s
 
 	if (!enclosure->seeds || (bytes != sizeof(float) && bytes != sizeof(double)) || offset >= bytes)
 		return reason_set(&call->reason, STATUS_EARGUMENT,
-		                  "invalid request: refine_bytes needs a profile, must be 4 or 8, and must be larger "
-		                  "than refine_offset");
+		                  "invalid request: the client sent a bad 'refine_bytes' field. It must be 4 or 8, "
+		                  "exceed 'refine_offset', and come with 'profile'");
 	if (!model_newest_facts(model, (uint32_t)geometry_profile(model->geometry, enclosure->profile)))
 		return reason_set(&call->reason, STATUS_ENOVERSION,
-				  "invalid request: the client sent extra precision (refine_bytes) for the EMA '%s' "
-				  "before loading its values: load the values first",
+				  "invalid request: the client must load the values of the EMA '%s' before it sends "
+				  "'refine_bytes'",
 		                  enclosure->profile);
 	*ret_refinement = (struct refinement){ (uint8_t)bytes, (uint8_t)offset };
 	return 0;
@@ -255,8 +254,8 @@ static void stale_tell(struct call *call, struct model *model, uint32_t rank, ui
 		return;
 	service_event_about(call->service, &about,
 	                    "%s: step %" PRIu64 " of rank %" PRIu32 " is ignored, because the EMA is already at step "
-	                    "%" PRIu64 ". For a new run, pass resume=never. To roll the EMA back to your checkpoint, "
-	                    "pass rewind=back and the first step to train as start_step",
+	                    "%" PRIu64 ". For a new run, pass resume=never. If you resumed from a checkpoint, pass "
+	                    "rewind=back and start_step=<your next step> to roll the EMA back",
 	                    model->name, step, rank, *newest);
 }
 
@@ -294,8 +293,8 @@ static int push_take(struct call *call, struct model *model, uint32_t rank, cons
 				  "invalid request: the field 'sequence' must not be 0");
 	if (!model->ranks[rank].stages.memory.base)
 		return reason_set(&call->reason, STATUS_EARGUMENT,
-		                  "invalid request: rank %" PRIu32 " of '%s' has no buffers for its weights yet; the "
-		                  "client must send the request 'attach' (local) or 'claim' (remote) before an update",
+		                  "invalid request: rank %" PRIu32 " of '%s' sent an update too early. The client "
+		                  "must first send 'attach' (local) or 'claim' (remote)",
 		                  rank, model->name);
 	if (is_update(model, push)) {
 		model->ranks[rank].trainer.push_count++;
@@ -314,7 +313,7 @@ static int push_take(struct call *call, struct model *model, uint32_t rank, cons
 	if (call->request->present & REQUEST_HAS(ballot) && !facts_are_voted_on(&model->facts, call->request->ballot))
 		code = reason_set(&call->reason, STATUS_EARGUMENT,
 		                  "this update was refused, because the nodes of '%s' were not started together: "
-		                  "restart the job on all nodes (a custom client must send 'voters' first)",
+		                  "restart the job on all nodes",
 		                  model->name);
 	if (!code && !push->seeds && !(call->request->present & REQUEST_HAS(weight)))
 		code = gap_check(call, model, push->step);
@@ -431,10 +430,9 @@ static int stage_lacks(struct call *call, struct model *model, uint32_t rank, in
 		                  model->ranks[rank].stages.count, rank, model->name);
 	model->ranks[awaited].trainer.is_late = true;
 	return reason_set(&call->reason, STATUS_EBUSY,
-	                  "rank %" PRId32 " of '%s' is late: it has not sent its weights for step %" PRIu64 ", and "
-	                  "rank %" PRIu32 " is waiting. Until the late rank sends weights again, updates are "
-	                  "dropped; check that every rank calls update()",
-	                  awaited, model->name, step, rank);
+	                  "rank %" PRId32 " of '%s' is late: it has not sent its weights for step %" PRIu64 ". EMA "
+	                  "updates are dropped until it sends again. Check that every rank calls update()",
+	                  awaited, model->name, step);
 }
 
 int reserve_handle(struct call *call)

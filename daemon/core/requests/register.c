@@ -116,9 +116,8 @@ static int tensors_fit(const struct model *model, const struct wish *wish, struc
 	if (model->world != wish->world)
 		return reason_set(
 			reason, STATUS_EMANIFEST,
-			"world is %" PRIu32 " here and %" PRIu32 " in the stored run of '%s', so the number of ranks "
-			"has changed. resume=adapt resumes the EMA with the new world size; resume=never starts a "
-			"new run",
+			"world is %" PRIu32 " ranks in this job, but was %" PRIu32 " in the stored run of '%s'. "
+			"resume=adapt resumes the EMA with the new world size; resume=never starts a new run",
 			wish->world, model->world, model->name);
 	code = manifest_compare(wish->manifest, model->manifest, &difference);
 	if (code != STATUS_EMANIFEST)
@@ -175,8 +174,9 @@ static int prefix_check(struct call *call, const struct model *model, const stru
 	    !registration_prefix(wish->manifest, model->manifest, &difference))
 		return 0;
 	return reason_set(&call->reason, STATUS_EMANIFEST,
-	                  "%.300s. To keep the EMA, save it with 'emactl export', then fix its names with 'emactl "
-	                  "import --strip', or rename the model's tensors. Otherwise, resume=never starts a new run",
+	                  "%.300s. To keep the EMA, give the model's tensors their stored names, or rename the "
+	                  "stored ones with 'emactl export' and 'emactl import --strip'. resume=never starts a new "
+	                  "run",
 	                  difference.text);
 }
 
@@ -220,7 +220,8 @@ static int average_replace(struct call *call, struct wish *wish, struct model *m
 	struct load_note *note = NULL;
 	struct reason why;
 	int code = rights_check_discard(call, model->name, &model->facts.owner,
-	                                "this trainer's EMA was lost, and restarting it would replace another run");
+	                                "this job's EMA was lost. A new one would replace the run that has its name "
+	                                "now");
 
 	if (code || (code = replace_flush(call, model)) != 0)
 		return code;
@@ -235,8 +236,8 @@ static int average_replace(struct call *call, struct wish *wish, struct model *m
 		return code;
 	}
 	service_event(call->service, EVENT_WARNING, wish->name, 0,
-	              "%s: the trainer's EMA is lost and restarts from the current weights, because the checkpoint "
-	              "of step %" PRIu64 " belongs to another run. That checkpoint is kept%s",
+	              "%s: the trainer's EMA is lost and restarts from the current weights. The checkpoint of step "
+	              "%" PRIu64 " cannot restore it, because it belongs to another run. That checkpoint is kept%s",
 	              wish->name, step, is_decided ? ", and will be archived at the new run's first checkpoint" : "");
 	if (!is_decided) {
 		(void)average_undecided(step, &why);
@@ -321,7 +322,7 @@ static int run_replace(struct call *call, struct wish *wish, struct model *model
 static int run_return(struct call *call, const struct wish *wish, struct model *model)
 {
 	int code = rights_check_discard(call, model->name, &model->facts.owner,
-					"this trainer's run would replace another run");
+					"this job would replace the run that has its name now");
 
 	if (code || (code = replace_flush(call, model)) != 0)
 		return code;

@@ -136,7 +136,7 @@ void average_follow(struct call *call, struct model *model)
 	facts_fork(&model->facts, &call->service->host, request->average_step, 0);
 	facts_step(&model->facts, request->average_step);
 	service_event(call->service, EVENT_NOTICE, model->name, 0,
-	              "%s: the EMA is recovered from its checkpoint of step %" PRIu64 ", but counts on from step "
+	              "%s: the EMA is recovered from its checkpoint of step %" PRIu64 ". Its step counter is set to "
 	              "%" PRIu64 ", because training had gone back to that step",
 	              model->name, step, model->facts.step);
 }

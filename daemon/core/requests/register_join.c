@@ -106,9 +106,9 @@ static void registration_take(struct call *call, struct model *model, struct wis
 	if (wish->rank == 0 && registration_standing(model, call->request, standing, sizeof standing))
 		about.severity = EVENT_WARNING;
 	service_event_about(service, &about,
-	                    "%s: rank %" PRIu32 " of %" PRIu32 " registered (registration %" PRIu64 "), %" PRIu32 " "
-	                    "tensors, %" PRIu64 " bytes per update%s%s",
-	                    model->name, wish->rank, model->world, model->segments.records[wish->rank].epoch,
+	                    "%s: rank %" PRIu32 " of %" PRIu32 " registered for training, with %" PRIu32 " tensors, "
+	                    "%" PRIu64 " bytes per update%s%s",
+	                    model->name, wish->rank, model->world,
 	                    model->manifest->tensor_count, model->ranks[wish->rank].stages.pieces->stage_bytes,
 	                    standing[0] ? "; " : "", standing);
 }
@@ -365,8 +365,8 @@ static int parts_forget(struct call *call, struct model *model, uint32_t rank)
 		if (!is_of_this_start(&model->ranks[r]))
 			update_forget_pieces(model, r, &call->service->host);
 	service_event(call->service, EVENT_NOTICE, model->name, 0,
-	              "%s: rank %" PRIu32 " now holds a different shard of the model: the EMA continues, and the "
-	              "remaining ranks must be restarted too", model->name, rank);
+	              "%s: rank %" PRIu32 " now holds a different shard of the model. The EMA is kept. Restart the "
+	              "other ranks too, if you have not yet", model->name, rank);
 	return 0;
 }
 

@@ -77,7 +77,7 @@ static int wish_guards(const struct request *request, const struct defaults *def
 	code = guards_parse(request->guards, &wish->guards, reason);
 	if (!code && wish->guards.twice)
 		reason_set(&wish->doubt, 0,
-		           "the guard %s has several values, and only the last one is used: remove the others",
+		           "the setting %s was given several values, and only the last one is used: remove the others",
 		           wish->guards.twice);
 	return code;
 }
@@ -89,8 +89,8 @@ static int wish_profiles(struct call *call, const struct defaults *defaults, str
 	wish->takes_profiles = !(call->request->present & REQUEST_HAS(profiles));
 	if (wish->takes_profiles && (!defaults || !defaults->profiles[0]))
 		return reason_set(&call->reason, STATUS_EPROFILE,
-		                  "no profiles (EMA schedules) were given for '%s', and no [model PATTERN] section "
-		                  "of emad.conf has defaults for it: pass one, for example \"ema=yolo\"",
+		                  "'%s' has no EMA schedule, and emad.conf has no default for it: pass one in "
+		                  "profiles, for example \"ema=yolo\"",
 		                  wish->name);
 	if (wish->takes_profiles) {
 		int code = defaults_profiles(defaults->profiles, &list, &call->reason);

@@ -100,10 +100,10 @@ static void remote_lease_end(struct service *service, struct remote_lease *lease
 static int remote_lease_revoked(struct call *call, uint64_t number)
 {
 	return reason_set(&call->reason, STATUS_EREVOKED,
-	                  "the EMA version that you were reading (view %016" PRIx64 ") has expired, because an "
-	                  "update needed its memory or you read nothing for %" PRIu64 " ms (keepalive). Open the EMA "
-	                  "again to read its newest version",
-	                  number, call->service->settings.keepalive_ms);
+	                  "the EMA version that you were reading has expired: open the EMA again to read its newest "
+	                  "version. Either an update needed its memory, or you read nothing for %" PRIu64 " ms (view "
+	                  "%016" PRIx64 ")",
+	                  call->service->settings.keepalive_ms, number);
 }
 
 static void lease_reply(struct call *call, const struct remote_lease *lease, const struct excerpt *excerpt)
@@ -323,10 +323,9 @@ static int range_check(struct call *call, const struct fetch *fetch, uint64_t of
 	if (offset < lease->data_offset || !runs_is_boundary(&lease->runs, offset - lease->data_offset) ||
 	    !runs_is_boundary(&lease->runs, offset + count - lease->data_offset))
 		return reason_set(&call->reason, STATUS_EARGUMENT,
-		                  "invalid request: cannot convert %" PRIu64 " bytes at offset %" PRIu64 " to "
-		                  "another dtype: the range is not aligned to the elements, which start at byte "
-		                  "%" PRIu64,
-		                  count, offset, lease->data_offset);
+		                  "invalid request: the %" PRIu64 " bytes at offset %" PRIu64 " do not cover whole "
+		                  "tensor elements, so they cannot be converted to another dtype",
+		                  count, offset);
 	return 0;
 }
 
@@ -341,16 +340,15 @@ static int fetch_measure(struct call *call, struct fetch *fetch)
 	fetch->range_count = fetch->ranges ? call->body_bytes / FETCH_RANGE_BYTES : 1;
 	if (fetch->ranges && (call->body_bytes % FETCH_RANGE_BYTES != 0 || fetch->range_count > FETCH_RANGE_COUNT_MAX))
 		return reason_set(&call->reason, STATUS_ELIMIT,
-		                  "invalid request: the list of ranges has %zu bytes; each range takes %d, and at "
-		                  "most %d are allowed",
-		                  call->body_bytes, FETCH_RANGE_BYTES, FETCH_RANGE_COUNT_MAX);
+		                  "invalid request: the list of ranges to read is malformed or too long: send at "
+		                  "most %d ranges, of %d bytes each",
+		                  FETCH_RANGE_COUNT_MAX, FETCH_RANGE_BYTES);
 	for (uint64_t i = 0; i < fetch->range_count; i++) {
 		range_get(call, fetch, i, &offset, &count);
 		if (count > CHUNK_BYTES_MAX - sum)
 			return reason_set(&call->reason, STATUS_ELIMIT,
-			                  "the request is too large: it asks for %" PRIu64 " bytes in addition to "
-			                  "%" PRIu64 ", and the limit is %d: read in smaller pieces",
-			                  count, sum, CHUNK_BYTES_MAX);
+			                  "the request is too large: read at most %d bytes at a time",
+			                  CHUNK_BYTES_MAX);
 		code = range_check(call, fetch, offset, count);
 		if (code)
 			return code;

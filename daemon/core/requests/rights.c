@@ -28,8 +28,8 @@ int rights_check(struct call *call)
 	call->service->counters.requests_denied++;
 	if (peer->lost_name)
 		return reason_set(&call->reason, -EACCES,
-		                  "this client's token is no longer in token-file=, so it lacks %s permission, which "
-		                  "'%s' needs: put a current token into EMAD_TOKEN_FILE",
+		                  "your token is no longer in the daemon's token-file=, so it lacks %s permission, "
+		                  "which '%s' needs. Set EMAD_TOKEN_FILE to a file with a current token",
 		                  class, operation->name);
 	if (peer->remote && !peer->name[0])
 		return reason_set(&call->reason, -EACCES,
@@ -38,20 +38,19 @@ int rights_check(struct call *call)
 		                  class, operation->name);
 	if (peer->remote)
 		return reason_set(&call->reason, -EACCES,
-		                  "token '%s' lacks %s permission, which '%s' needs: change its line in the daemon's "
-		                  "token-file=",
+		                  "token '%s' lacks %s permission, which '%s' needs: ask the daemon's administrator "
+		                  "to grant it in token-file=",
 		                  peer->name, class, operation->name);
 	if (peer->uid >= 0)
 		snprintf(who, sizeof who, "uid %" PRId64, peer->uid);
 	if (peer->refused & (ACCESS_ASKED | ACCESS_UNSURE))
 		return reason_set(&call->reason, -EACCES,
-		                  "cannot check yet whether %s has %s permission, which '%s' needs, because the "
-		                  "lookup of its groups has not answered. Try again; 'id %" PRId64 "' tests the "
-		                  "lookup",
-		                  who, class, operation->name, peer->uid);
+		                  "cannot check yet whether %s has %s permission: the system's lookup of that user's "
+		                  "groups has not answered. Try again",
+		                  who, class);
 	return reason_set(&call->reason, -EACCES,
-	                  "%s lacks %s permission, which '%s' needs: add it to %s-users=, or one of its groups to "
-	                  "%s-groups=, in [access] of the daemon's configuration",
+	                  "%s lacks %s permission, which '%s' needs. Ask an administrator to add you to %s-users= "
+	                  "(or your group to %s-groups=) in [access] of emad.conf",
 	                  who, class, operation->name, class, class);
 }
 
@@ -88,7 +87,8 @@ int rights_check_discard(struct call *call, const char *name, const struct owner
 	                  "%s, but '%s' belongs to %s, not to %s: ask its owner or an administrator (admin-users=), "
 	                  "or use another name%s",
 	                  what, name, whose, who,
-	                  call->exchange->peer.remote ? "; to map a token to that user, add user= in token-file=" : "");
+	                  call->exchange->peer.remote ? ". If you are the owner, have user=YOUR_NAME added to your "
+	                                                "token in the daemon's token-file=" : "");
 }
 
 int rights_check_model(struct call *call, const struct model *model)
@@ -127,9 +127,9 @@ int rights_check_rank(struct call *call, const struct model *model, uint32_t ran
 	call->is_public = true;
 	call->service->counters.requests_denied++;
 	return reason_set(&call->reason, -EACCES,
-	                  "the trainer (registration %" PRIu64 ", rank %" PRIu32 " of '%s') belongs to %s, so only "
-	                  "that user may make the request '%s'. Run as that user, or use another model name",
-	                  record->epoch, rank, model->name, owner, operation->name);
+	                  "rank %" PRIu32 " of '%s' belongs to %s, so only that user may make the request '%s'. Run "
+	                  "as that user, or use another model name",
+	                  rank, model->name, owner, operation->name);
 }
 
 bool rights_tells(const struct call *call, const struct model *model)

@@ -29,14 +29,14 @@ static int version_check(struct call *call, const struct model *model)
 	if ((is_foreign || branch == 0) && request->present & REQUEST_HAS(version) &&
 	    lineage_abandons(&model->facts.lineage, request->version, request->step))
 		return reason_set(&call->reason, STATUS_ENOVERSION,
-		                  "'%s' was rolled back during the evaluation, so step %" PRIu64 " is abandoned: "
-		                  "score a newer version",
+		                  "'%s' was rolled back during the evaluation, so step %" PRIu64 " is abandoned and "
+		                  "its score is not saved: evaluate the current version",
 		                  model->name, request->step);
 	if (is_foreign)
 		return reason_set(&call->reason, STATUS_ENOVERSION,
 				  "cannot score step %" PRIu64 ": it is no longer part of the current run of '%s', "
-				  "which was replaced or has crashed. To score an archived run, restore it with "
-				  "'emactl rollback %s --run ID'",
+				  "after a restart or crash. Evaluate the current version, or first restore the old "
+				  "run with 'emactl rollback %s --run ID'",
 				  request->step, model->name, shell_word(model->name).text);
 	if (scored_is_there(call->service, model, request))
 		return branch != 0 ? 0 : scored_branch_check(call, model);
@@ -114,9 +114,8 @@ static int repeated_keep(struct call *call, struct model *model, const struct sc
 		return version_keep(call, model);
 	if (score && is_best)
 		return reason_set(&call->reason, STATUS_ENOVERSION,
-		                  "the new EMA and score of step %" PRIu64 " of '%s' are not saved. That step was "
-		                  "repeated after a resume or rollback, and its earlier EMA stays on disk because it "
-		                  "holds a best score",
+		                  "this score of step %" PRIu64 " of '%s' is not saved. The step was repeated after "
+		                  "a resume or rollback, and emad keeps its earlier EMA, which holds a best score",
 		                  step, model->name);
 	return 0;
 }
@@ -201,7 +200,7 @@ int score_handle(struct call *call)
 		reason_set(&why, 0,
 		           "training pauses while a scored version is written, because '%s' has no memory for an "
 		           "extra copy of the EMA: %s",
-		           model->name, model->versions.hollow ? "free some memory, or raise memory-max" : "raise slots=");
+		           model->name, model->versions.hollow ? "free some memory, or raise memory-max in emad.conf" : "raise slots=");
 	reply_set(&reply, step, call->request->step);
 	reply_set(&reply, best, is_best);
 	/* If the disk keeps the best version of an earlier pass over the step, this one is only in memory. */

@@ -196,7 +196,8 @@ int stored_open(struct call *call, bool wants_parts, struct job_open **ret_open)
 		return code;
 	if (open->name.step > wanted.step_max) {
 		reason_set(&call->reason, 0,
-		           "step %" PRIu64 " of '%.*s' is not available; the run is on disk at step %" PRIu64,
+		           "step %" PRIu64 " of '%.*s' is not available; the run is on disk at step %" PRIu64 ". "
+		           "'emactl history' lists the available steps",
 		           request->step, (int)request->model.count, request->model.bytes, open->name.step);
 		(void)steps_name_archived(call->service, open->manifest->model, request->step, &call->reason);
 		return STATUS_ENOVERSION;

@@ -29,9 +29,9 @@ static void revocation_tell(const struct service *service, const struct model *m
 	};
 
 	service_event_about(service, &about,
-	                    "%s: %" PRIu64 " reader%s lost access to an old in-memory copy of the EMA after holding "
-	                    "it for over %" PRIu64 " ms, because an update needed the memory. The EMA is unharmed. "
-	                    "To give readers more time, raise lease-min= or slots= in emad.conf",
+	                    "%s: %" PRIu64 " reader%s lost access to an old version of the EMA, because an update "
+	                    "needed the memory. Training is not affected. To give readers more than %" PRIu64 " ms, "
+	                    "raise lease-min= in emad.conf",
 	                    model->name, count, count == 1 ? "" : "s", service->settings.lease_min_ms);
 }
 
@@ -112,10 +112,10 @@ static void kernels_note(const struct service *service, const struct instant *no
 	faster = kernel_choice_next(&update->kernels) == sets[1];
 	service_event(
 		service, EVENT_NOTICE, model->name, 0,
-		"%s: updates use %s stores from now on, a faster way to write memory on this CPU (%.1f ms, while %s "
-		"stores take %.1f ms). The EMA's values are not affected",
-		model->name, sets[faster]->stores, (double)update->kernels.least_us[faster] / 1000,
-		sets[!faster]->stores, (double)update->kernels.least_us[!faster] / 1000);
+		"%s: updates now take %.1f ms instead of %.1f ms, with a faster way to write memory (%s stores). The "
+		"EMA's values are not affected",
+		model->name, (double)update->kernels.least_us[faster] / 1000,
+		                 (double)update->kernels.least_us[!faster] / 1000, sets[faster]->stores);
 }
 
 void service_update_begin(struct service *service, const struct instant *now, struct model *model)

@@ -102,10 +102,8 @@ static void rank_tell(const struct service *service, const struct model *model, 
 		                    "%s: step %" PRIu64 " of rank %" PRIu32 " was accepted, but not averaged before "
 		                    "shutdown: %s",
 		                    model->name, stage->step, r,
-		                    lives ? "after its restart the daemon will apply the step, or make up for it at "
-		                            "the next update"
-		                          : "the EMA will lack that step, unless systemd or segments-dir= keeps the "
-		                            "daemon's memory until it restarts");
+		                    lives ? "the EMA catches up after the daemon restarts"
+		                          : "the EMA may lack that one step");
 	}
 }
 

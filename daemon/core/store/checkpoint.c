@@ -182,9 +182,9 @@ static void failed(struct service *service, const struct instant *now, struct mo
 	service_event(service, EVENT_ERROR, model->name, status,
 		      "%s: a checkpoint failed: %s. The EMA is still in memory (%s step %" PRIu64 "); %s %" PRIu64 " "
 		      "s", model->name, why,
-		      checkpoint->version ? "the last one on disk is" : "none is on disk, and the EMA is at",
+		      checkpoint->version ? "the last checkpoint on disk is" : "no checkpoint is on disk; the EMA is at",
 		      checkpoint->version ? checkpoint->step : versions_newest(&model->versions)->step,
-		      service->stopping ? "shutting down before the retry in" : "retrying in",
+		      service->stopping ? "its unsaved updates may be lost, as the daemon stops before the retry in" : "retrying in",
 		      delay_ms / 1000);
 }
 
@@ -238,7 +238,8 @@ static void succeeded(struct service *service, const struct instant *now, struct
 		      warns               ? EVENT_WARNING
 		      : service->stopping ? EVENT_NOTICE
 					  : EVENT_DEBUG,
-		      model->name, 0, "%s: checkpoint of step %" PRIu64 ", version %" PRIu64 "%s%s", model->name,
+		      model->name, 0,
+		      "%s: wrote the checkpoint of step %" PRIu64 ", version %" PRIu64 "%s%s", model->name,
 		      job->save.name.step, job->save.name.version, warning[0] ? ", but " : "", warning);
 	store_log_thinned(service, job, NULL, &job->save.thinned);
 }

@@ -352,7 +352,7 @@ static void deletion_log(struct service *service, const struct instant *now, con
 
 	service_event_about(service, &about,
 			    "%s: deleting %s %016" PRIx64 " (step %" PRIu64 ", %" PRIu64 " MiB, unchanged for "
-			    "%" PRIu64 " h) because of a limit (%s=)",
+			    "%" PRIu64 " h) to stay within a limit of emad.conf (%s=)",
 			    directory->model, what, directory->summary.run.id, directory->summary.step,
 			    item->bytes >> 20,
 			    now->wall_us > item->changed_us ? (now->wall_us - item->changed_us) / 3600000000 : 0,

@@ -190,7 +190,8 @@ void store_log_thinned(const struct service *service, const struct store_job *jo
 		snprintf(steps + used, sizeof steps - used, " and %" PRIu64 " more", thinned->count - STEP_COUNT_MAX);
 	/* Nearly every new checkpoint displaces an old one, which would drown the rest of the log. */
 	service_event(service, thinned->verdict == RETENTION_CHECKPOINT_KEEP ? EVENT_DEBUG : EVENT_NOTICE, job->name, 0,
-	              "%s%s%s: deleted the %s%s of step%s %s (%s=)", job->name, profile ? "/" : "",
+	              "%s%s%s: deleted the %s%s of step%s %s to stay within the limit (%s=)",
+	              job->name, profile ? "/" : "",
 	              profile ? profile : "", profile ? "snapshot" : "checkpoint", plural, plural, steps,
 	              retention_verdict_name(thinned->verdict));
 }

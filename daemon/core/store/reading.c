@@ -147,11 +147,9 @@ int reading_check_sizes(const struct reading *reading, const struct geometry *ge
 
 		if (geometry->images[p]->image_bytes != profile->file_bytes)
 			return reason_set(reason, STATUS_EVERSION,
-					  "the EMA '%s' is stored in another format (this emad expects %" PRIu64 " "
-					  "bytes, but the checkpoint of step %" PRIu64 " has %" PRIu64
-					  "): " OTHER_LAYOUT_HINT,
-					  profile->profile.name, geometry->images[p]->image_bytes,
-					  reading->manifest.step, profile->file_bytes);
+					  "the EMA '%s' of step %" PRIu64 " is stored in another format, which this "
+					  "emad cannot read: " OTHER_LAYOUT_HINT,
+					  profile->profile.name, reading->manifest.step);
 	}
 	return 0;
 }

@@ -61,11 +61,9 @@ int snapshots_check(const struct service *service, const struct model *model, co
 			                  profiles[p].name, profiles[p].schedule.snapshot);
 		if (model->slot_count < SLOT_COUNT_MIN)
 			return reason_set(reason, STATUS_EPROFILE,
-			                  "profile '%s' has snapshot=%" PRIu64 ", which needs %d slots (copies of the "
-			                  "EMA in memory), but '%s' has %" PRIu32 ": raise slots= in emad.conf, or "
-			                  "leave out snapshot=",
-			                  profiles[p].name, profiles[p].schedule.snapshot, SLOT_COUNT_MIN, model->name,
-			                  model->slot_count);
+			                  "profile '%s' has snapshot=%" PRIu64 ", which needs %d slots (copies of "
+			                  "the EMA in memory): raise slots= in emad.conf, or leave out snapshot=",
+			                  profiles[p].name, profiles[p].schedule.snapshot, SLOT_COUNT_MIN);
 	}
 	return 0;
 }

@@ -363,7 +363,7 @@ def test_who_has_shown_a_token_that_is_gone_is_a_stranger(tmp_path, token_files,
         reload(daemon)
         for _ in range(2):
             answer = reader.ask("list")
-            assert answer["status"] == -13 and "token is no longer in token-file=" in answer["error"]
+            assert answer["status"] == -13 and "token is no longer in the daemon's token-file=" in answer["error"]
         assert trainer.ask("list")["status"] == 0
         assert reader.ask("hello", token=TOKENS["trainer"][0])["status"] == 0
         assert reader.ask("list")["status"] == 0

@@ -88,8 +88,8 @@ def test_the_log_says_what_was_thinned_and_why(process, client):
         for step in (1, 2, 3):
             trainer.push(step, weights(step), wait=True)
             client.checkpoint("m")
-    process.logged("debug: m: deleted the checkpoint of step 1 (checkpoint-keep=)")
-    process.logged("m/ema: deleted the snapshot of step 2 (keep=)")
+    process.logged("debug: m: deleted the checkpoint of step 1 to stay within the limit (checkpoint-keep=)")
+    process.logged("m/ema: deleted the snapshot of step 2 to stay within the limit (keep=)")
 
 
 def test_the_best_score_of_a_repeated_step_has_its_own_version(client):

@@ -209,7 +209,7 @@ START_TEST(a_probable_mistake_is_warned_of_until_it_is_none)
 	new[0].guards = "loss_max=10,loss_max=200";
 	request = fake_trainer_register(&new[0]);
 	ck_assert(text_equal(fake_host_expect(&host, request, 0)->reply.warning,
-	                     "the guard loss_max has several values, and only the last one is used: remove the "
+	                     "the setting loss_max was given several values, and only the last one is used: remove the "
 	                     "others"));
 	fake_trainer_registered(&new[0], request);
 	new[0].guards = NULL;

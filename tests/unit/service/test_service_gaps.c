@@ -115,8 +115,8 @@ START_TEST(the_largest_gap_is_a_million_calls)
 	fake_trainer_fill(&trainers[0], 0, 0);
 	answer = fake_host_expect(&host, fake_trainer_push(&trainers[0], 10 + GAP_CALL_COUNT_MAX + 1, 0, true),
 	                          STATUS_EARGUMENT);
-	ck_assert_msg(strstr(answer->error, "at step 10, and would have to catch up on 1048577 updates") &&
-	                      strstr(answer->error, "the limit is 1048576") && strstr(answer->error, "stride") &&
+	ck_assert_msg(strstr(answer->error, "step 1048587 is too far ahead of the EMA") &&
+	                      strstr(answer->error, "which is at step 10.") && strstr(answer->error, "stride") &&
 	                      strstr(answer->error, "rewind=continue"),
 	              "%s", answer->error);
 	ck_assert_uint_eq(newest()->step, 10);

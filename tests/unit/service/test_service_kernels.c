@@ -57,9 +57,8 @@ START_TEST(a_large_model_tries_both_kinds_of_stores_and_keeps_the_faster)
 	}
 	ck_assert_uint_eq(tries, KERNEL_TRIALS);
 	snprintf(said, sizeof said,
-	         "net: updates use %s stores from now on, a faster way to write memory on this CPU "
-	         "(2.0 ms, while %s stores take 3.0 ms). The EMA's values are not affected", faster,
-	         kinds[!_i]);
+	         "net: updates now take 2.0 ms instead of 3.0 ms, with a faster way to write memory "
+	         "(%s stores). The EMA's values are not affected", faster);
 	ck_assert_str_eq(host.event, said);
 	for (int i = 0; i < 4; i++)
 		ck_assert_str_eq(update(step++, faster), faster);

@@ -323,7 +323,7 @@ START_TEST(a_push_needs_stages_and_a_sequence_number)
 
 	fake_trainer_registered(&trainer, fake_trainer_register(&trainer));
 	answer = fake_host_expect(&host, fake_trainer_push(&trainer, 9, 0, false), STATUS_EARGUMENT);
-	ck_assert_msg(strstr(answer->error, "no buffers for its weights yet") != NULL, "%s", answer->error);
+	ck_assert_msg(strstr(answer->error, "sent an update too early") != NULL, "%s", answer->error);
 	fake_trainer_attached(&trainer, fake_trainer_attach(&trainer));
 	fake_host_expect(&host, fake_trainer_push(&trainer, 9, 2, false), STATUS_EARGUMENT);
 	trainer.sequence = UINT64_MAX;

@@ -110,9 +110,8 @@ START_TEST(without_a_section_profiles_must_be_named)
 
 	fake_trainer_init(&trainer, &host, "speech/net", fake_manifest(0, 1));
 	answer = fake_host_expect(&host, register_plainly(&trainer, NULL, 7), STATUS_EPROFILE);
-	ck_assert_msg(strstr(answer->error, "no profiles (EMA schedules) were "
-	                                    "given") && strstr(answer->error, "'speech/net'") &&
-	              strstr(answer->error, "[model PATTERN]"), "%s", answer->error);
+	ck_assert_msg(strstr(answer->error, "has no EMA schedule") && strstr(answer->error, "'speech/net'") &&
+	              strstr(answer->error, "emad.conf has no default"), "%s", answer->error);
 	vision.profiles[0] = '\0';
 	trainer.model = "vision/net";
 	fake_host_expect(&host, register_plainly(&trainer, NULL, 7), STATUS_EPROFILE);

@@ -62,7 +62,7 @@ def test_a_callback_keeps_its_ema_if_the_successor_for_a_changed_model_is_refuse
         torch.nn.init.ones_(model.weight)
         ema.update(model)
         model.bias = torch.nn.Parameter(torch.zeros(1))
-        with pytest.warns(emad.ModelWarning, match="has changed"), pytest.raises(TypeError):
+        with pytest.warns(emad.ModelWarning, match="removed or changed"), pytest.raises(TypeError):
             ema.following(model, "no optimizer")
         model.bias = None
         ema.following(model, None).update(model)

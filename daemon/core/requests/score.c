@@ -200,7 +200,8 @@ int score_handle(struct call *call)
 		reason_set(&why, 0,
 		           "training pauses while a scored version is written, because '%s' has no memory for an "
 		           "extra copy of the EMA: %s",
-		           model->name, model->versions.hollow ? "free some memory, or raise memory-max in emad.conf" : "raise slots=");
+		           model->name,
+		           model->versions.hollow ? "free some memory, or raise memory-max in emad.conf" : "raise slots=");
 	reply_set(&reply, step, call->request->step);
 	reply_set(&reply, best, is_best);
 	/* If the disk keeps the best version of an earlier pass over the step, this one is only in memory. */

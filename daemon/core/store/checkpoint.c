@@ -182,9 +182,11 @@ static void failed(struct service *service, const struct instant *now, struct mo
 	service_event(service, EVENT_ERROR, model->name, status,
 		      "%s: a checkpoint failed: %s. The EMA is still in memory (%s step %" PRIu64 "); %s %" PRIu64 " "
 		      "s", model->name, why,
-		      checkpoint->version ? "the last checkpoint on disk is" : "no checkpoint is on disk; the EMA is at",
+		      checkpoint->version ? "the last checkpoint on disk is"
+					  : "no checkpoint is on disk; the EMA is at",
 		      checkpoint->version ? checkpoint->step : versions_newest(&model->versions)->step,
-		      service->stopping ? "its unsaved updates may be lost, as the daemon stops before the retry in" : "retrying in",
+		      service->stopping ? "its unsaved updates may be lost, as the daemon stops before the retry in"
+					: "retrying in",
 		      delay_ms / 1000);
 }
 

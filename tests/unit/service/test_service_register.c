@@ -280,7 +280,8 @@ START_TEST(another_world_is_refused_whatever_the_rank)
 		for (int i = 0; i < 2; i++) {
 			other.resume = resumes[i];
 			answer = fake_host_expect(&host, fake_trainer_register(&other), STATUS_EMANIFEST);
-			ck_assert_msg(strstr(answer->error, "1024 here and 1 in") != NULL, "%s", answer->error);
+			ck_assert_msg(strstr(answer->error, "1024 ranks in this job, but was 1 in") != NULL, "%s",
+				      answer->error);
 		}
 		push(&trainer, 5 + (uint64_t)started, 1, started ? "applied" : "started");
 	}

@@ -85,7 +85,8 @@ int input_file_open(const char *path, bool is_kept, struct input_file *ret_file,
 	if (!S_ISREG(facts.st_mode)) {
 		file_let_go(&file);
 		return reason_set(reason, S_ISDIR(facts.st_mode) ? -EISDIR : STATUS_EARGUMENT, "%s: it is %s",
-		                  input_file_name(path), S_ISDIR(facts.st_mode) ? "a directory" : "not a regular file");
+		                  input_file_name(path), S_ISDIR(facts.st_mode) ? "a directory, but a file is "
+		                                  "needed" : "not a regular file");
 	}
 	file.device = facts.st_dev;
 	file.inode = facts.st_ino;

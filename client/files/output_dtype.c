@@ -69,9 +69,10 @@ static int name_unknown(const char *given, const char *word, bool travels, struc
 		names[count++] = NAMES[i].name;
 	}
 	nearest = nearest_close(word, names);
-	return reason_set(reason, STATUS_EARGUMENT, "%s '%.*s'; %s%s%sall are %s",
+	return reason_set(reason, STATUS_EARGUMENT, "%s '%.*s'; %s%s%schoose one of %s",
 	                  travels ? "weights cannot be sent as" : "EMAs cannot be read as", NAME_BYTES_MAX, given,
-	                  nearest ? "the nearest is '" : "", nearest ? nearest : "", nearest ? "', " : "", list);
+	                  nearest ? "did you mean '" : "", nearest ? nearest : "", nearest ? "'? Otherwise " : "",
+	                            list);
 }
 
 static int name_parse(const char *name, bool travels, enum emad_served_dtype *ret_dtype, struct reason *reason)

@@ -212,8 +212,9 @@ static int boxes_locate(const struct planner *planner, const struct group *group
 
 		if (entry->foreign)
 			return reason_set(reason, STATUS_ECORRUPT,
-					  "%s has a tensor of dtype %s, which emad does not support", shard,
-					  entry->foreign);
+					  "cannot assemble the whole model: %s has a tensor of dtype %s, which emad "
+					  "does not support",
+					  shard, entry->foreign);
 		entry_locate(planner, entry, &boxes[i], shape);
 		if (!is_same_type || memcmp(shape, ret_shape, sizeof(shape)) != 0)
 			return reason_set(reason, STATUS_EMANIFEST,
@@ -309,7 +310,7 @@ static int tensor_add(struct planner *planner, const struct group *group, struct
 	if (code == -E2BIG)
 		code = reason_set(reason, STATUS_ELIMIT,
 				  "cannot assemble the whole model from its shards: too many shards of tensor '%.*s' "
-				  "overlap",
+				  "overlap. Check that all shards come from one run",
 				  sentence_name_bytes(row->name), row->name);
 	if (code == 0)
 		code = boxes_add(planner, group, boxes, is_needed);

@@ -100,7 +100,7 @@ int adapter_find(const struct safetensors *average, const char *saved, const cha
 	if (best == ANY && other.name.bytes)
 		return reason_set(reason, STATUS_EARGUMENT,
 		                  "the EMA has the PEFT adapters '%.*s' and '%.*s', and only one can be written: "
-		                  "pass --like a directory named after the adapter that you want",
+		                  "set --like to a directory with the name of the adapter that you want",
 		                  (int)ret_adapter->name.count, ret_adapter->name.bytes, (int)other.name.count, other.name.bytes);
 	return 0;
 }

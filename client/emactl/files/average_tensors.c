@@ -427,7 +427,8 @@ static int missing_resolve(struct search *search)
 	free(is_used);
 	if (missing && !search->is_adapter && adapter_is_among(search->average))
 		return reason_set(&search->reason, STATUS_EARGUMENT,
-		                  "the EMA is of a PEFT adapter such as LoRA, but %s has a whole model: %s", folder,
+		                  "the EMA holds only a PEFT adapter such as LoRA, but %s has a whole model: %s",
+		                  folder,
 		                  weights_folder_advice(search->folder,
 							"pass the adapter's directory instead (the one with "
 							"adapter_config.json), such as a checkpoint of this run"));
@@ -509,8 +510,8 @@ static int twins_resolve(const struct weights_folder *pipeline, struct average_t
 					continue;
 				if (!names_decide)
 					return reason_set(reason, STATUS_EARGUMENT,
-					                  "the EMA fits both %s and %s: pass --like the component "
-					                  "that was trained",
+					                  "the EMA fits both %s and %s: set --like to the one that "
+					                  "you trained",
 					                  input_file_name(pipeline->components[a]->path),
 					                  input_file_name(pipeline->components[b]->path));
 				if (tensors[a].is_named && !tensors[b].is_named)
@@ -524,8 +525,8 @@ static int twins_resolve(const struct weights_folder *pipeline, struct average_t
 int average_tensors_match_pipeline(const struct safetensors *average, const struct weights_folder *pipeline,
                                    struct average_tensors *ret_tensors, struct reason *reason)
 {
-	struct reason nearest = {"each component has tensors that the EMA lacks, or has no safetensors files. Pass "
-				 "--like the pipeline that was trained"};
+	struct reason nearest = {"each component has tensors that the EMA lacks, or has no safetensors files. Set "
+	                         "--like to the pipeline that you trained"};
 	uint32_t found_max = 0;
 	bool fits = false;
 

@@ -333,7 +333,7 @@ static void left_out_describe(struct job *job, const struct left_out *left_out)
 	         "%s lacks %u tensors of the EMA, such as %s, so they were skipped. To keep them, %s",
 	         input_file_name(job->like->path), left_out->count, names,
 	         weights_folder_advice(job->like,
-	                               "pass --like a directory written by the trained model's save_pretrained, or "
+	                               "set --like to a directory written by the trained model's save_pretrained, or "
 	                               "export without --like"));
 }
 

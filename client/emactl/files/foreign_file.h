@@ -15,8 +15,8 @@
 
 /* What to do if python3 lacks emad's package, or one that it needs. */
 #define FOREIGN_FILE_INSTALL \
-	"install them with \"pip install 'client/python[migrate]'\" in emad's source directory, or activate the " \
-	"environment that has them"
+	"activate the environment that has them, or run \"pip install 'client/python[migrate]'\" in emad's " \
+	"source directory"
 
 struct foreign_file {
 	pid_t reader;       /* 0: none runs */

@@ -69,7 +69,7 @@ static int temporary_name(const char *path, bool is_tagged, char **ret_name, str
 	uint64_t random = 0;
 
 	if (getrandom(&random, sizeof(random), 0) != sizeof(random))
-		return path_errno(path, "get random numbers for", reason);
+		return path_errno(path, "choose a temporary name for", reason);
 	if (asprintf(ret_name, "%.*s%s%s%016" PRIx64 "%s", parent_bytes(path), path, TEMPORARY_BEGIN,
 		     is_tagged ? path + parent_bytes(path) : "", random, TEMPORARY_END) >= 0)
 		return 0;

@@ -111,10 +111,9 @@ int weights_file_end(struct weights_file *file, const struct safetensors_metadat
 
 	if (need > file->room_bytes || file->room_bytes > SAFETENSORS_HEADER_BYTES_MAX)
 		return reason_set(reason, STATUS_ELIMIT,
-		                  "the safetensors header of %s is too large (%" PRIu64 " bytes, %" PRIu64 " "
-		                  "reserved; the limit is %d): the file has too many tensors, or their names are too "
-		                  "long",
-		                  file->name, need, file->room_bytes, SAFETENSORS_HEADER_BYTES_MAX);
+		                  "the safetensors header of %s is too large (%" PRIu64 " bytes), so the file cannot "
+		                  "be written. Split the model into more files, with fewer tensors in each",
+		                  file->name, need);
 	code = safetensors_header_create(&contents, file->room_bytes, &header);
 	if (code)
 		return code;

@@ -244,7 +244,8 @@ static int engine_init(struct engine *engine, const char *url, struct reason *re
 	if (!code && engine->kind == ENGINE_PULLS &&
 	    (strncmp(engine->url.query, LOCAL, strlen(LOCAL)) != 0 || engine->url.query[strlen(LOCAL)] != '/'))
 		code = reason_set(reason, STATUS_EARGUMENT,
-		                  "'%.100s' lacks the engine's local weights directory: add '?%s/PATH'", url, LOCAL);
+		                  "the URL '%.100s' must name a directory for the weights on the inference engine's "
+		                  "host: add '?%s/PATH'", url, LOCAL);
 	return code;
 }
 

@@ -260,9 +260,9 @@ static int tensor_write(struct apply *apply, struct weights_file *file, struct w
 	tensor_checksum_end(apply->checksum, checksum);
 	if (!code && *expected && strcmp(expected, checksum) != 0)
 		code = reason_set(reason, STATUS_ECORRUPT,
-		                  "tensor '%.80s' of version %" PRIu64 " has the checksum %s, but %.40s is expected: "
-		                  "a file is damaged or has been changed. Copy or publish this version again",
-		                  entry->name, apply->info.version, checksum, expected);
+		                  "tensor '%.80s' of version %" PRIu64 " has the wrong checksum: a file is damaged or "
+		                  "has been changed. Copy or publish this version again",
+		                  entry->name, apply->info.version);
 	weights_file_tensor(file, (struct safetensors_row){.name = entry->name, .dtype = safetensors_dtype_name(entry),
 	                                               .extents = entry->extents, .dimension_count = entry->dimension_count});
 	/* The publisher may have changed the kind of checksum between two versions. */

@@ -86,7 +86,8 @@ static int answer_get(const struct emactl *emactl, ask_question *question, ask_m
 		return status;
 	*ret_answer = fields_parse(json, &complaint);
 	emad_free(json);
-	return *ret_answer ? 0 : output_error(emactl, EMAD_EPROTOCOL, "the daemon's answer is not the JSON that was expected: %s",
+	return *ret_answer ? 0 : output_error(emactl, EMAD_EPROTOCOL, "the daemon's answer is not the JSON that was "
+	                                      "expected: %s. Check the installation with 'emactl doctor'",
 	                                      complaint.text);
 }
 

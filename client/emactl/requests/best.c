@@ -35,8 +35,8 @@ int best_find(const struct emactl *emactl, struct emad_client *client, const cha
 		                      model, name, fallback);
 	} else if (json_is_object(best)) {
 		status = output_error(emactl, EMAD_ENOVERSION,
-				      "the version of '%s' with the best %s is not on disk; 'emactl scores' shows "
-				      "which step it was",
+				      "the version of '%s' with the best %s is not on disk, so --best cannot be used. "
+				      "'emactl history' lists the versions that remain",
 		                      model, name);
 	} else {
 		status = output_error(emactl, EMAD_ENOVERSION,

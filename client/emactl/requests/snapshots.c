@@ -61,8 +61,8 @@ static int directories_take(const struct emactl *emactl, const json_t *directori
 			return output_error(emactl, EMAD_EMEMORY, "not enough memory for a path");
 	if (snapshots->path_count == 0)
 		return output_error(emactl, -ENOENT,
-				    "this run of %s has no post-hoc snapshots yet. If it trains with posthoc=, wait "
-				    "for the first; otherwise train with posthoc=1000. For snapshots stored "
+				    "this run of %s has no post-hoc snapshots yet. Training with posthoc=1000 writes "
+				    "one every 1000 steps. For snapshots stored "
 				    "elsewhere, pass --from DIR",
 				    snapshots->model);
 	return 0;

@@ -48,8 +48,8 @@ static int text_check(const struct emactl *emactl, const char *text)
 
 	if (colon && !colon[1])
 		return output_error(emactl, EMAD_EARGUMENT,
-				    "'%s': the EMA's name is missing after the colon: write MODEL:PROFILE, or only "
-				    "MODEL",
+				    "'%s': the EMA's name is missing after the colon. Remove the colon, or add a "
+				    "name, as in MODEL:ema",
 				    text);
 	if (bytes <= MODEL_NAME_BYTES_MAX)
 		return 0;

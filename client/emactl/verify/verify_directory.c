@@ -234,9 +234,7 @@ static int file_compare(struct walk *walk, const struct finding *at, const struc
 			code = error, *reason = why, path_leave_out(reason, path);
 		else if (checksum != summary->files[index].checksum)
 			code = reason_set(reason, STATUS_ECORRUPT,
-			                  "the file is damaged: its checksum is %016" PRIx64 ", but was "
-			                  "%016" PRIx64 " when it was saved",
-			                  checksum, summary->files[index].checksum);
+			                  "the file is damaged: its checksum is not the one that it was saved with");
 	}
 	verification_finish(&file);
 	return code ? located(reason, name, code) : 0;

@@ -101,7 +101,8 @@ static int profiles_take(struct version_wait *versions, const char *text)
 	versions->profile_count = 1;
 	if (strchr(at, ',') && !versions->takes_profiles)
 		return output_error(versions->emactl, EMAD_EARGUMENT,
-		                    "only 'emactl watch --score' accepts several EMAs, as in '%s': name just one",
+		                    "'%s' names several EMAs: name just one. Only 'emactl watch --score' accepts "
+		                    "several",
 		                    text);
 	while ((at = strchr(at, ','))) {
 		*at++ = '\0';
@@ -183,8 +184,8 @@ static void past_tell(const struct version_wait *versions, uint64_t until)
 	if (json_unpack(row, "{s:I, s:I}", "step", &step, "last_update_us", &published_us) == 0 &&
 	    (is_closed || ((uint64_t)step >= until && !is_attached(row))))
 		output_warning(versions->emactl,
-			       "this may be an old run. The run of %s had %s before this command began: its last "
-			       "update, step %lld, was %s",
+			       "this may be an old run: %s had %s before this command began. Its last update, step "
+			       "%lld, was %s. To wait for a new run, pass --only-new",
 		               versions->model, is_closed ? "finished" : is_interrupted(row) ? "been interrupted" : "ended", step,
 		               format_age_us(fields_now_us(), (uint64_t)published_us).text);
 	json_decref(row);
@@ -242,7 +243,8 @@ static int absence_judge(struct version_wait *versions, int code)
 
 	if (instance == 0 || versions->instance == 0 || instance != versions->instance) {
 		if (!versions->is_waiting_told)
-			output_note(versions->emactl, "the daemon has restarted; waiting for its trainer to restore %s",
+			output_note(versions->emactl, "the daemon has restarted; waiting for the training job to "
+			            "restore %s",
 			            versions->model);
 		versions->is_waiting_told = true;
 		return 0;

@@ -248,7 +248,7 @@ def test_without_a_dtype_all_is_as_it_is_kept(opened):
 @pytest.mark.parametrize(
     ("dtype", "kind", "words"),
     [
-        ("bf15", ValueError, "nearest is 'bf16'.*f8_e5m2"),
+        ("bf15", ValueError, "did you mean 'bf16'.*f8_e5m2"),
         ("int64", ValueError, "'int64'"),
         (torch.int64, ValueError, "'int64'"),
         (np.dtype("int8"), ValueError, "'int8'"),

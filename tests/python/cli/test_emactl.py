@@ -161,7 +161,7 @@ def test_one_grammar_for_all_commands(run):
         (["export", "m:a", "b", "-o", "f"], "two EMAs (profiles) were given, 'a' and 'b'"),
         (["export", "m", "-o", "-"], "cannot write to standard output"),
         (["export", "m", "-o", "f", "--min-step", "-1"], "--min-step takes a whole number"),
-        (["export", "m", "-o", "f", "--dtype", "bf15"], "'bf15'; the nearest is 'bf16', all are f64, "),
+        (["export", "m", "-o", "f", "--dtype", "bf15"], "'bf15'; did you mean 'bf16'? Otherwise choose one of f64, "),
         (["export", "m", "-o", "f", "--dtype", "int8"], "bfloat16"),
         (["posthoc"], "posthoc needs MODEL|FILE..."),
         (["posthoc", "m", "-o", "f"], ": --std 0.15"),

@@ -94,7 +94,7 @@ def test_diff_prints_the_most_distant_first_and_names_the_rest(run, files):
     lines = result.stdout.splitlines()
     assert lines[0].split()[:3] == ["TENSOR", "SHAPE", "DTYPE"] and lines[1].split()[:3] == ["half", "[40]", "F16"]
     assert lines[2] == "" and "only in the first:  gone [2]" in lines and "only in the second: new [3]" in lines
-    assert "other shape:        turned [2,3] and [3,2]" in lines
+    assert "shapes differ:      turned [2,3] and [3,2]" in lines
     assert any("4 tensors in both, 2 differ (the 1 that differ most are shown)" in line for line in lines)
     assert all(line == line.rstrip() for line in lines)
 

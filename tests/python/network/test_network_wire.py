@@ -142,7 +142,7 @@ def test_other_dtypes_are_refused_with_those_that_there_are(daemon, proxy, wrong
         with emad.Client(url) as client:
             with pytest.raises(emad.ArgumentError, match="cannot be sent as") as error:
                 client.trainer("wrong", {"w": np.ones(9, np.float32)}, wire=wrong)
-            assert "all are f32, float32, float, f16, float16, half, bf16, bfloat16" in str(error.value)
+            assert "choose one of f32, float32, float, f16, float16, half, bf16, bfloat16" in str(error.value)
             with pytest.raises(TypeError, match="wire is 16"):
                 client.trainer("wrong", {"w": np.ones(9, np.float32)}, wire=16)
 

@@ -352,7 +352,7 @@ def test_wrong_arguments_are_explained(pair, tmp_path):
     with pytest.raises(TypeError):
         emad.posthoc(files, None, std=0.1, step=1.5)
     for dtype in ("I64", "float33", "F8_E4M4", ""):
-        with pytest.raises(emad.ArgumentError, match="all are f64"):
+        with pytest.raises(emad.ArgumentError, match="choose one of f64"):
             emad.posthoc(files, None, std=0.1, dtype=dtype)
     with pytest.raises(emad.NameError):
         emad.posthoc(files, None, std=0.1, profile="a/b")

@@ -541,7 +541,7 @@ def test_emactl_scores_watches_and_exports(emactl, own_daemon, reached, trainer,
     assert (done.returncode, done.stderr.count("is the best so far")) == (0, 1), done
     seconds = reached.scores(name)["seconds"]
     assert seconds["lower"] and [(row["step"], row["profile"]) for row in seconds["scores"]] == [(2, "raw"), (2, "ema")]
-    assert "accepts several EMAs" in run(*watched, "--exec", "true").stderr
+    assert "names several EMAs" in run(*watched, "--exec", "true").stderr
     push(trainer, 3)
     score(reached, name, "raw", accuracy=0.125)
     best = tmp_path / "best.safetensors"

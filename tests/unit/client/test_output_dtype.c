@@ -59,9 +59,9 @@ START_TEST(a_wrong_name_is_told_the_nearest_and_all)
 			ck_assert_ptr_nonnull(strstr(emad_error(), all[name]));
 	}
 	ck_assert_int_eq(emad_dtype_parse("bf15", &dtype), EMAD_EARGUMENT);
-	ck_assert_ptr_nonnull(strstr(emad_error(), "'bf15'; the nearest is 'bf16'"));
+	ck_assert_ptr_nonnull(strstr(emad_error(), "'bf15'; did you mean 'bf16'"));
 	ck_assert_int_eq(emad_dtype_parse("bfloat", &dtype), EMAD_EARGUMENT);
-	ck_assert_ptr_nonnull(strstr(emad_error(), "the nearest is 'bfloat16'"));
+	ck_assert_ptr_nonnull(strstr(emad_error(), "did you mean 'bfloat16'"));
 	ck_assert_int_eq(emad_dtype_parse(NULL, &dtype), EMAD_EARGUMENT);
 	ck_assert_int_eq(emad_dtype_parse("f16", NULL), EMAD_EARGUMENT);
 }
@@ -81,7 +81,7 @@ START_TEST(snapshots_travel_as_nothing_shorter_than_sixteen_bits)
 	ck_assert_int_eq(output_dtype_parse_wire("f64", &dtype, &reason), STATUS_EARGUMENT);
 	ck_assert_int_eq(output_dtype_parse_wire("f8_e5m2", &dtype, &reason), STATUS_EARGUMENT);
 	ck_assert_int_eq(dtype, DTYPE_F32);
-	ck_assert_str_eq(reason.text, "weights cannot be sent as 'f8_e5m2'; all are f32, float32, "
+	ck_assert_str_eq(reason.text, "weights cannot be sent as 'f8_e5m2'; choose one of f32, float32, "
 	                              "float, f16, float16, half, bf16, bfloat16");
 }
 END_TEST

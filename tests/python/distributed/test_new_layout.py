@@ -136,7 +136,7 @@ def test_the_average_goes_on_over_other_ranks_and_nodes(tmp_path, name):
         b.kill()
         b.start("")
         for said in job.train([a, b, c], resume="must"):
-            assert "node 1 of the 2 that ran the earlier job" in said and "has none" in said
+            assert "node 1 of the 2 that ran the earlier job" in said and "has no shard" in said
             assert "ema.load_state_dict(state)" in said
         # Without resume="must" the training begins a new average.
         job.averages, job.step = [np.zeros_like(average) for average in job.averages], 0

@@ -221,7 +221,7 @@ def test_what_could_be_an_average_is_listed_and_taken_by_its_key(tmp_path):
         emad.migrate.load(state, key="state_dict.ema_").tensors, {k: v.detach() for k, v in MODEL.named_parameters()}
     )
     (tmp_path / "notes.txt").write_text("hello there, this is text\n")
-    with pytest.raises(emad.ArgumentError, match=r"notes\.txt' is not a file of torch\.save"):
+    with pytest.raises(emad.ArgumentError, match=r"notes\.txt' is not a torch\.save file"):
         emad.migrate.load(tmp_path / "notes.txt")
     # Weights alone are no average.
     with pytest.raises(emad.ArgumentError, match="'state_dict'"):

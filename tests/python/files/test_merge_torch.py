@@ -347,7 +347,7 @@ def test_a_file_that_changes_meanwhile_is_refused():
 def test_parts_that_share_their_memory_only_in_the_newest_file_are_warned_of():
     models = [network().state_dict() for _ in range(2)]
     files = save([{"model": models[0], "best": network().state_dict()}, {"model": models[1], "best": models[1]}])
-    with pytest.warns(emad.ResumeWarning, match="'model.0.weight' and 'best.0.weight' share"):
+    with pytest.warns(emad.ResumeWarning, match="'best.0.weight' gets the average of 'model.0.weight'"):
         emad.merge(files, "merged.pt")
     assert_mean(load("merged.pt")["model"], models)
 

@@ -161,9 +161,9 @@ class Merge:
                 # Call select() only for its checks: it raises a clearer error if the weights are quantized or sharded.
                 other.select("")
                 raise ManifestError(
-                    f"'{other.path}' has no tensor '{name}': {advice}. It has {other.parts_text()}, and "
-                    f"'{newest.path}' has {newest.parts_text()}. To merge only an entry that both have, name it with "
-                    "key= (--key)"
+                    f"'{other.path}' has no tensor '{name}', so it cannot be merged. It has {other.parts_text()}, "
+                    f"and '{newest.path}' has {newest.parts_text()}. Omit that checkpoint, or select an entry that "
+                    "both have with key= (--key)"
                 )
             are_real = found.dtype.is_real and tensor.dtype.is_real
             dtypes_fit = are_real or found.dtype == tensor.dtype
@@ -222,9 +222,9 @@ class Merge:
         """Returns warnings if the merged copy has conflicting tied weights, or stale metadata or master weights."""
         ties = ((names[0], other) for names in self._names_by_place().values() for other in names[1:])
         warnings = [
-            f"'{other}' gets the mean of '{first}' instead of its own, because the two are tied weights in the newest "
-            "checkpoint, though not in all the others. If they belong to different entries, such as a model and its "
-            "EMA, merge only one entry with key= (--key)"
+            f"'{other}' gets the average of '{first}' instead of its own, because the newest checkpoint ties the "
+            "two. If they should differ, as in a model and its EMA, merge each state_dict separately with key= "
+            "(--key)"
             for first, other in ties
             if any(one.tensors[first].blocks() != one.tensors[other].blocks() for one in self._checkpoints)
         ][:1]
@@ -232,15 +232,15 @@ class Merge:
         name = next((name for name in self.selection.tensors if name.startswith(prefixes)), None)
         if name is not None:
             warnings.append(
-                "resuming training from the result may reset the EMA's update count and any additional EMAs "
-                f"(profiles=), because the merge has also averaged '{name}', which belongs to an EMA that emad saved. "
-                "To avoid that, select only the model's weights with key= (--key)"
+                f"the merge has also averaged emad's saved EMA ('{name}'). If you resume training from the result, "
+                "the EMA's update count and any additional EMAs may be reset. To avoid that, select only the model's "
+                "weights with key= (--key)"
             )
         if self._newest.is_deepspeed:
             warnings.append(
-                "load the result with DeepSpeed's load_checkpoint(..., load_module_only=True). The optimizer's "
-                "master weights were not averaged, so load_optimizer_states=False or zero_to_fp32.py would give you "
-                "the newest checkpoint's weights instead of the average"
+                "the optimizer's master weights were not averaged, so load the result with DeepSpeed's "
+                "load_checkpoint(..., load_module_only=True). Other ways, including zero_to_fp32.py, give you the "
+                "newest checkpoint's weights instead of the average"
             )
         elif self._newest.has_master_weights:
             warnings.append(
@@ -285,7 +285,8 @@ class Merge:
                 tensor = tensor._replace(dtype=self._dtype)
             if not tensor.dtype.name:
                 raise ArgumentError(
-                    f"'{full_name}' is complex128, which safetensors cannot store: omit it with key= (--key)"
+                    f"'{full_name}' is complex128, which safetensors cannot store: use key= (--key) to select a part "
+                    "of the checkpoint without it"
                 )
             rows.append((name, full_name, tensor))
         rows.sort(key=lambda row: -row[2].dtype.size)  # Write the widest dtypes first, so that every tensor is aligned.

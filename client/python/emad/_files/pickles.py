@@ -36,12 +36,12 @@ _REBUILDERS = (
 
 # The first bytes of other file types that are often mistaken for weights, with a description for the error.
 _OTHER_KINDS = {
-    b"version ": "a pointer of Git LFS: 'git lfs pull' fetches the file itself",
-    b"<": "a web page",
+    b"version ": "only a Git LFS pointer: run 'git lfs pull' to download the weights",
+    b"<": "a web page, not a checkpoint: download it again from the direct link to the file",
     b"\x1f\x8b": "compressed: 'gunzip' unpacks it",
     b"\x28\xb5\x2f\xfd": "compressed: 'unzstd' unpacks it",
-    b"\x89HDF": "an HDF5 file, as Keras writes them",
-    b"GGUF": "a GGUF file",
+    b"\x89HDF": "an HDF5 file (Keras), which emad cannot read: convert the weights to .safetensors or .pt",
+    b"GGUF": "a GGUF file, which emad cannot read: use the model's .safetensors or .pt weights",
 }
 
 
@@ -210,8 +210,8 @@ def read(path: Path, **options: Any) -> Content:
     except (ArgumentError, OSError):
         raise
     except Exception as error:  # A damaged pickle can raise any exception.
-        what = "a pickle" if is_plain_pickle(path) else "a file of torch.save"
+        what = "a pickle" if is_plain_pickle(path) else "a torch.save file"
         raise ArgumentError(
             husks.unreadable_text(path, error)
-            or f"'{path}' is not {what}, or damaged: {error}. Check the path, or download or save the file again"
+            or f"'{path}' is not {what}, or is damaged: {error}. Check the path, or download or save the file again"
         ) from error

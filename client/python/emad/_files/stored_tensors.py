@@ -243,9 +243,15 @@ def _read_archive(file: InputFile, begin: int, size: int) -> Any:
         if "constants.pkl" in entries:
             raise CorruptError(f"'{file.path}' is a TorchScript module: save its state_dict() with torch.save")
         if "data.pkl" not in entries:
-            raise CorruptError(f"'{file.path}' is a zip archive of another program: save its weights with torch.save")
+            raise CorruptError(
+                f"'{file.path}' is a zip archive that torch.save did not write: unzip it if it contains a "
+                "checkpoint, or save its weights with torch.save"
+            )
         if any(entry.compress_type != zipfile.ZIP_STORED for entry in entries.values()):
-            raise CorruptError(f"'{file.path}' was compressed after torch.save: load it, and save it again")
+            raise CorruptError(
+                f"'{file.path}' was compressed after torch.save, so emad cannot merge it: load it with torch.load, "
+                "and save it again"
+            )
 
         def locate(name: str) -> tuple[int, int]:
             return begin + data_offset(window, entries[name]), entries[name].file_size

@@ -99,8 +99,8 @@ def weights_in(folder: Path) -> list[Path]:
     pickles = [name for name in sorted(_names(folder)) if _PICKLE.fullmatch(name) and is_called_average(name)]
     if pickles:
         raise ArgumentError(
-            f"'{folder}' has {', '.join(pickles)}, which may be the EMA, beside the model's weights. To choose the "
-            f"file to load, name one of {', '.join(pickles + models)}"
+            f"emad cannot tell which file in '{folder}' to load, because {', '.join(pickles)} may be the EMA: name "
+            f"one of {', '.join(pickles + models)}"
         )
     if any(map(_FURTHER_MODEL.fullmatch, models)):
         raise ArgumentError(

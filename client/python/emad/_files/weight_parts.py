@@ -205,8 +205,8 @@ class Checkpoint:
                 skipped.append(f"'{part.key}'")
         if skipped:
             selection.warnings.append(
-                f"not averaged, because the tensors do not look like weights: {_listed(skipped)}. To average such an "
-                "entry, name it with key= (--key)"
+                "these checkpoint entries are not averaged, because they do not look like weights: "
+                f"{_listed(skipped)}. To average one, name it with key= (--key)"
             )
         return chosen
 

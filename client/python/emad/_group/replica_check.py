@@ -93,8 +93,8 @@ class ReplicaCheck:
         if rendezvous.ask(differences, _ANSWER_SECONDS):
             self._next, self._is_result_pending = 0, False
             warn(
-                f"the EMA '{name}' averages only one rank's weights, but the ranks that share it have different "
-                "values in parameters of the same name. If the ranks hold different shards or models, give each "
+                f"the ranks have different weights, but the EMA '{name}' averages only one rank's. If they should be "
+                "equal, check that DDP synchronizes them. If the ranks hold different shards or models, give each "
                 "rank's EMA its own name=, and omit group=",
                 ModelWarning,
             )

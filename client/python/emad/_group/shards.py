@@ -562,8 +562,7 @@ def _check_split(every: list[_Told]) -> None:
             ):
                 raise refusal(
                     name,
-                    "the ranks that share this EMA (group=, by default all ranks) hold different shards of that "
-                    "parameter",
+                    "one EMA cannot combine these different shards",
                 )
 
 

@@ -152,7 +152,8 @@ def claim(split: Split, name: str | None) -> Any:
     store.add(call, 1)
     deadline = time.monotonic() + _WAIT_SECONDS
     with warn_if_slow(
-        "the EMA of a split model", lambda: f"the names of the other ranks' EMAs, up to {_WAIT_SECONDS:g} s"
+        "the EMA of a tensor- or expert-parallel model",
+        lambda: f"the other ranks to create their EMAs, for up to {_WAIT_SECONDS:g} s",
     ):
         # Wait until every rank has added 1 to the counter `call`. torchrun keeps the store when it restarts the ranks,
         # so the counter may not have started at 0. Therefore any multiple of the world size means that all are here.

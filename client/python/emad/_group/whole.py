@@ -149,7 +149,7 @@ def sources_of(plan: Plan, nodes: Mapping[int, Node], model: str) -> dict[int, A
     lost = [plan.node_of(number) for number, node in nodes.items() if node.average is None and number >= 0]
     raise LostError(
         f"no daemon of this job has the EMA's shard {gap}, which was stored on {which}. Either that node is not in "
-        f"this job, or its state directory has lost the EMA{f' ({lost[0]} has none)' if lost else ''}"
+        f"this job, or its state directory has lost the EMA{f' ({lost[0]} has no shard)' if lost else ''}"
     )
 
 

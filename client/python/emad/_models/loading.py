@@ -56,8 +56,8 @@ def foreign_state(owner: str, expected: str, keys: Iterable[str]) -> StateError:
     """Returns the error for a state_dict that was saved by a different EMA class."""
     shown = ", ".join(repr(key) for key, _ in zip(keys, range(4)))
     return StateError(
-        f"{owner} expects a state_dict with {expected}, but this one has {shown}. emad.migrate converts the "
-        "states of other classes."
+        f"{owner} expects a state_dict with {expected}, but this one has {shown}. Pass what the EMA's state_dict() "
+        "returned. If another EMA class saved it, convert it with emad.migrate."
     )
 
 

@@ -101,11 +101,11 @@ class Modes:
     def _enter(self) -> None:
         for path in [path for path, layer, mode in self._skipped if layer.training != mode][:1]:
             text = (
-                "may change its weights in train() or eval(), and emad cannot switch it to training mode, because "
-                "its train() does not have the usual signature train(mode)"
+                "may have different weights in eval mode, which would make its EMA wrong. emad cannot switch the "
+                "mode, because the module's train() is not the usual train(mode)"
             )
             warn(
-                f"'{path or 'the model'}' {text}: put that module in training mode before you use the EMA", ModelWarning
+                f"'{path or 'the model'}' {text}. Put that module in training mode before you use the EMA", ModelWarning
             )
         switched = [layer for _, layer, mode in self._layers if layer.training != mode]
         if switched:

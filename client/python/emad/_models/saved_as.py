@@ -117,9 +117,9 @@ def _reverting(model: Any) -> Any:
     except (ImportError, AttributeError):
         if int(version.partition(".")[0]) >= 5:
             warn(
-                f"with transformers {version}, 'emactl export --like' matches tensors by name only, so it cannot "
-                "write those that transformers renames or fuses. For such a model, load the EMA into it and call "
-                "save_pretrained()",
+                f"with transformers {version}, 'emactl export --like' cannot write tensors that save_pretrained() "
+                "renames or fuses. Training is not affected. If such an export lacks tensors, load the EMA into the "
+                "model and call save_pretrained()",
                 ModelWarning,
             )
         return _revert_renaming if getattr(model, "_checkpoint_conversion_mapping", None) else None

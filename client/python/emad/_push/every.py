@@ -103,8 +103,8 @@ class Every:
         if self.chosen > 1:
             why = "copying the weights at every update slows another rank down" if found is None else _measured(found)
             _log.warning(
-                "'%s': using every=%d from now on: %s. The EMA now samples the weights only at that interval; pass "
-                "every=1 to average every step.",
+                "'%s': using every=%d from now on, so the EMA is updated less often, because %s. Pass every=1 to "
+                "average every step.",
                 name,
                 self.chosen,
                 why,
@@ -172,7 +172,4 @@ def _measured(found: Slowness) -> str:
         (found.cost.work, "in update()"),
     )
     listed = ", ".join(f"{seconds * 1e3:.1f} ms {what}" for seconds, what in parts if seconds >= 5e-5)
-    return (
-        f"a step takes {found.step_seconds * 1000.0:.1f} ms, and sending the weights to the daemon adds {listed} "
-        f"({found.share:.0%} of the time)"
-    )
+    return f"EMA updates take {found.share:.0%} of the time ({listed}; a step takes {found.step_seconds * 1e3:.1f} ms)"

@@ -85,8 +85,8 @@ static int service_start(struct daemon *daemon, struct reason *reason)
 	daemon->connection_count_max = settings.connection_count_max;
 	if (settings.open_file_count_max > 0)
 		snprintf(daemon->few_files, sizeof daemon->few_files,
-		         "; the limit of %" PRIu64 " open files allows only %" PRIu64 " shared memory segments and "
-		         "%" PRIu64 " connections",
+		         "; raise ulimit -Hn for more capacity: %" PRIu64 " open files allow %" PRIu64 " blocks of "
+		         "EMA memory and %" PRIu64 " connections",
 		         settings.open_file_count_max, settings.segment_count_max, settings.connection_count_max);
 	code = service_create(&host, &settings, &daemon->facts, &daemon->service);
 	return code ? reason_set(reason, code, "not enough memory to start") : 0;
@@ -171,8 +171,9 @@ static int unsaved_check(const struct daemon *daemon, struct reason *reason)
 
 	if (count == 0)
 		return 0;
-	return reason_set(reason, -EIO, "stopped without a final checkpoint of %" PRIu32 " model%s: '%s' lacks the latest updates; "
-	                  "the log says why", count, count == 1 ? "" : "s", daemon->state_dir);
+	return reason_set(reason, -EIO,
+	                  "stopped without a final checkpoint of %" PRIu32 " model%s, so the latest updates are not "
+	                  "saved in '%s'. The log says why", count, count == 1 ? "" : "s", daemon->state_dir);
 }
 
 static void on_walk(uv_handle_t *handle, void *context)

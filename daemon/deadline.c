@@ -24,7 +24,7 @@ static void on_end_overdue(int number)
 
 static void on_unsaved_overdue(int number)
 {
-	static const char text[] = "emad: stopped without a final checkpoint of every model: the latest updates may "
+	static const char text[] = "emad: stopped without a final checkpoint of some models: the latest updates may "
 	                           "be missing on disk; check the earlier messages for disk errors\n";
 
 	(void)number;
@@ -35,8 +35,8 @@ static void on_unsaved_overdue(int number)
 /* Ends the process when the end of a failed start takes too long. */
 static void on_failure_overdue(int number)
 {
-	static const char text[] = "emad: exiting because a library call hangs, probably for lack of memory or "
-	                           "threads (see the limits on tasks and memory)\n";
+	static const char text[] = "emad: exiting because it is stuck, probably for lack of memory or threads. Free "
+	                           "some memory, or raise the thread limit (ulimit -u)\n";
 
 	(void)number;
 	(void)!write(STDERR_FILENO, text, sizeof text - 1);

@@ -242,7 +242,8 @@ static void option_set(const struct options *options, struct config *config, int
 		config->origins[key] = origin;
 		config->doubts.count = doubt_count;
 	} else if (origin.place == CONFIG_BY_FILE && !(is_state_dir && user_state_dir_node(after))) {
-		config_fault(&config->doubts, 0, "%.100s:%u: %s=%.120s has no effect: this per-user daemon is started with --%s=%.120s",
+		config_fault(&config->doubts, 0,
+		             "%.100s:%u: %s=%.120s has no effect: it is overridden by the daemon's option --%s=%.120s",
 		             config->files[origin.file], origin.line, config_keys[key].name, before, config_keys[key].name, after);
 	}
 }
@@ -261,8 +262,9 @@ static void access_doubt(const struct options *options, struct config *config)
 		if (origin.place != CONFIG_BY_FILE || strcmp(config_keys[key].section, "access") != 0)
 			continue;
 		(void)config_format(&config_keys[key], config, value, sizeof value);
-		config_fault(&config->doubts, 0, "%.100s:%u: %s=%.60s has no effect on who can connect: only you can enter the "
-		             "directory of a per-user daemon's sockets. To share a daemon, run the system service",
+		config_fault(&config->doubts, 0,
+		             "%.100s:%u: %s=%.60s has no effect on who can connect: this daemon serves only your "
+		             "user. To share a daemon, run the system service",
 		             config->files[origin.file], origin.line, config_keys[key].name, value);
 	}
 }

@@ -133,7 +133,9 @@ static void section_begin(struct reading *reading, char *name)
 		return;
 	}
 	if (pattern && !pattern[0]) {
-		fault(reading, "[%s] lacks a pattern: write [%s PATTERN], for example [%s *] for all", section, section, section);
+		fault(reading,
+		      "[%s] lacks a pattern of model names: write [%s PATTERN], for example [%s *] for all",
+		      section, section, section);
 		return;
 	}
 	if (pattern && strlen(pattern) > DEFAULTS_PATTERN_BYTES_MAX) {
@@ -165,7 +167,7 @@ static void key_unknown(struct reading *reading, const char *name)
 	if (!key)
 		fault(reading, "%.60s is not a key; 'emad --default-config' lists all", name);
 	else if (!reading->section)
-		fault(reading, "%.60s comes before the first [section]; the nearest key is '%s' in [%s%s]", name,
+		fault(reading, "%.60s comes before the first [section]: if you mean '%s', move it under [%s%s]", name,
 		      key->name, key->section, config_is_default(key) ? " PATTERN" : "");
 	else
 		fault(reading, "[%s] %.60s is not a key; the nearest is '%s' in [%s%s]", reading->section, name, key->name,
@@ -292,8 +294,8 @@ static void line_pass(struct reading *reading, const char *comment, size_t inden
 
 	if (indent > reading->indent && *comment == ';' && config_has_parts(reading->last) && config_is_rule(comment + 1)) {
 		reason_set(&why, 0,
-		           "%s: '%.80s' was taken as a comment: if it is a rule, move the ';' to the end of the "
-		           "previous line; start comments with '#'",
+		           "%s: '%.80s' is ignored, because a leading ';' starts a comment. If it is part of the "
+		           "value, move the ';' to the end of the previous line",
 		           config_keys[reading->last].name, comment);
 		doubt(reading, reading->section, &why);
 	}

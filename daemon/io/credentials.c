@@ -59,8 +59,8 @@ int credential_read(const char *key, const char *name, bool is_secret, char **re
 
 	if (name[0] != '/' && !directory)
 		return reason_set(reason, -ENOENT,
-		                  "%s=%s is not an absolute path, and systemd passed no credential of that name: "
-		                  "write LoadCredential=%s:/PATH in the unit, or use an absolute path",
+		                  "%s=%s is not an absolute path: give the file's full path, or add "
+		                  "LoadCredential=%s:/PATH to the systemd unit",
 		                  key, name, name);
 	snprintf(path, sizeof path, "%s%s%s", name[0] == '/' ? "" : directory, name[0] == '/' ? "" : "/", name);
 	fd = open(path, O_RDONLY | O_CLOEXEC | O_NONBLOCK);

@@ -50,10 +50,9 @@ bool descriptors_fit(const struct config *config, struct settings *settings, str
 	    !(is_set(config, "segments-max") && segments < segments_set))
 		return false;
 	(void)reason_set(reason, 0,
-	                 "the limit on open files is %" PRIu64 ", but %" PRIu64 " are needed for "
-	                 "segments-max=%" PRIu64 " and connections-max=%" PRIu64 ". The daemon runs with these "
-	                 "reduced to %" PRIu64 " and %" PRIu64 ". Raise LimitNOFILE= of the unit (docker run "
-	                 "--ulimit nofile=%" PRIu64 "; in a shell ulimit -Hn), or lower those settings",
-	                 (uint64_t)limit.rlim_cur, needed, segments_set, connections_set, settings->segment_count_max, connections, needed);
+	                 "the limit on open files is %" PRIu64 ", so the daemon can serve fewer EMAs or clients than "
+	                 "configured. Raise it to %" PRIu64 " (ulimit -Hn, docker run --ulimit nofile=, or systemd's "
+	                 "LimitNOFILE=)",
+	                 (uint64_t)limit.rlim_cur, needed);
 	return true;
 }

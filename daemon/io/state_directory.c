@@ -29,9 +29,9 @@ static int mount_check(const struct state_directory *state, struct reason *reaso
 	if (filesystem_is_mounted(state->filesystem.mount_point))
 		return 0;
 	return reason_set(reason, -ENODEV,
-			  "checkpoints cannot be read or written, because '%.200s' is not mounted ('checkpoints' is "
-			  "missing). Mount it again. To continue without the earlier checkpoints instead, create the "
-			  "state directory and restart the daemon",
+			  "checkpoints cannot be read or written: the directory 'checkpoints' is missing, because "
+			  "'%.200s' is not mounted. Mount it again. If it is gone for good, create the state "
+			  "directory and restart the daemon",
 			  state->filesystem.mount_point);
 }
 

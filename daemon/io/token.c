@@ -42,8 +42,9 @@ int token_read(const char *path, char ret_token[WEB_TOKEN_BYTES_MAX + 1], struct
 	token = typed_first_line(text);
 	bytes = strlen(token);
 	if (bytes < TOKEN_BYTES_MIN || bytes > WEB_TOKEN_BYTES_MAX)
-		return reason_set(reason, STATUS_EARGUMENT, "http-token-file=%s: its first line has %zu characters, "
-		                  "and %d to %d are allowed: 'openssl rand -hex 32' makes a good one", path,
+		return reason_set(reason, STATUS_EARGUMENT,
+		                  "http-token-file=%s: its first line has %zu characters, and %d to %d are allowed. "
+		                  "Create a token with 'openssl rand -hex 32'", path,
 		                  bytes, TOKEN_BYTES_MIN, WEB_TOKEN_BYTES_MAX);
 	for (size_t i = 0; i < bytes; i++)
 		if (!isgraph((unsigned char)token[i]))

@@ -309,7 +309,7 @@ def works_without_the_variables_that_systemd_239_lacks(host):
 
 
 def a_missing_or_full_fd_store_is_logged(host):
-    for count, message in ((0, "offers no fd store"), (2, "fd store is full")):
+    for count, message in ((0, "offers no fd store"), (2, "can keep no more files")):
         override(host, f"FileDescriptorStoreMax={count}", "StandardError=truncate:/run/emad.log")
         if count:
             train(host, "run/unstored", 5)

@@ -40,7 +40,7 @@ static int open_failed(const struct lock_file *file, struct reason *reason)
 	if (is_theirs && (lstat(file->path, &facts) == 0 || stat(file->directory, &facts) == 0) &&
 	    facts.st_uid != geteuid())
 		return reason_set(reason, -error,
-				  "'%s' cannot be opened: %s: the %s belongs to uid %u: choose another one with %s",
+				  "'%s' cannot be opened: %s. The %s belongs to uid %u: choose another one with %s",
 				  file->path, strerror(error), file->what, (unsigned)facts.st_uid, file->option);
 	return reason_set(reason, -error, "'%s' cannot be opened: %s", file->path, strerror(error));
 }

@@ -35,10 +35,10 @@ static bool is_limited(__rlimit_resource_t resource)
 const char *thread_room_hint(void)
 {
 	if (has_room_for_stack())
-		return "raise TasksMax= of the unit (docker run --pids-limit; in a shell ulimit -u)";
+		return "raise the thread limit (ulimit -u, docker run --pids-limit, or systemd's TasksMax=)";
 	if (is_limited(RLIMIT_AS))
-		return "raise LimitAS= of the unit (in a shell ulimit -v)";
+		return "raise the memory limit (ulimit -v, or systemd's LimitAS=)";
 	if (is_limited(RLIMIT_DATA))
-		return "raise LimitDATA= of the unit (in a shell ulimit -d)";
+		return "raise the memory limit (ulimit -d, or systemd's LimitDATA=)";
 	return "free some memory";
 }

@@ -340,8 +340,9 @@ static int listener_add(struct http *http, int fd, struct reason *reason)
 		MHD_OPTION_END);
 	if (!listener->daemon) {
 		close(fd);
-		return reason_set(reason, -EAGAIN, "cannot create the thread for HTTP at %s (see the limits on tasks and "
-		                  "memory)", listener->name);
+		return reason_set(reason, -EAGAIN,
+		                  "cannot create the thread for HTTP at %s: free some memory, or raise the thread "
+		                  "limit (ulimit -u)", listener->name);
 	}
 	http->listener_count++;
 	return 0;

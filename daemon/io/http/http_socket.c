@@ -83,9 +83,8 @@ fail:
 	if (fd >= 0)
 		close(fd);
 	return reason_set(reason, code, "cannot listen at %s (http-listen): %s%s", name, strerror(-code),
-	                  code == -EADDRINUSE ? ": another program uses that port; 'ss -ltnp' shows which. Choose "
-	                                        "another port, or port 0 for any that is free, or leave http-listen "
-	                                        "empty" : "");
+	                  code == -EADDRINUSE ? ". Choose another port, or stop the program that uses this one ('ss "
+	                                        "-ltnp' shows it)" : "");
 }
 
 bool http_socket_is_loopback(int fd)

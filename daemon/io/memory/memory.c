@@ -37,10 +37,11 @@ static void segment_keep(const struct memory_maker *maker, const struct memory *
 	code = maker->options.keep(maker->options.context, name, memory->fd);
 	if (code && !reason->text[0])
 		reason_set(reason, code,
-		           "after a crash, an EMA may fall back to its last checkpoint, because its shared memory "
-		           "(segment %s, %" PRIu64 " bytes) will not survive a restart of the daemon: %s",
-		           name, memory->bytes,
-		           code == -EXFULL ? "systemd's fd store is full. Raise FileDescriptorStoreMax= in the unit"
+		           "if the daemon crashes, an EMA may fall back to its last checkpoint. Its shared memory "
+		           "(%s) will not survive a restart: %s",
+		           name,
+		           code == -EXFULL ? "systemd can keep no more files. Raise FileDescriptorStoreMax= in "
+		                             "emad.service"
 		                           : strerror(-code));
 }
 
@@ -82,7 +83,7 @@ static int first_step_check(struct segment_order *order, uint64_t need)
 	order->lacking_bytes = need + SPARE_BYTES - have;
 	return reason_set(&order->reason, STATUS_EMEMORY,
 	                  "the EMA, the gradients and the optimizer state together need %" PRIu64 " MB, but only "
-	                  "%" PRIu64 " MB are left in this container (%d MB are reserved): give the container more "
+	                  "%" PRIu64 " MB are left in this container (%d MB must stay free): give the container more "
 	                  "memory, or train a smaller model",
 	                  need / 1000000, have / 1000000, SPARE_BYTES / 1000000);
 }
@@ -98,8 +99,8 @@ static int room_check(const struct memory_maker *maker, struct segment_order *or
 	if (have < need || have - need < SPARE_BYTES) {
 		order->lacking_bytes = need + SPARE_BYTES - have;
 		return reason_set(&order->reason, STATUS_EMEMORY,
-		                  "%" PRIu64 " MB are needed, but only %" PRIu64 " MB are available %s (%d MB are "
-		                  "reserved): free some memory",
+		                  "%" PRIu64 " MB are needed, but only %" PRIu64 " MB are available %s (%d MB must "
+		                  "stay free): free some memory",
 		                  need / 1000000, have / 1000000,
 		                  memory_group_available_bytes() <= have ? "in this container" : "on this host", SPARE_BYTES / 1000000);
 	}
@@ -305,8 +306,8 @@ static void disk_warn(const struct memory_maker *maker)
 	char text[512];
 
 	snprintf(text, sizeof text,
-	         "the shared memory directory '%.200s' (--segments-dir) is not on a tmpfs, so disk writes will slow "
-	         "down updates: mount a tmpfs there, or use /dev/shm/emad",
+	         "updates will be slow, because the shared memory directory '%.200s' is on a disk, not on a tmpfs: "
+	         "use --segments-dir /dev/shm/emad",
 	         maker->directory.path);
 	maker->options.say(maker->options.context, EVENT_WARNING, text);
 }

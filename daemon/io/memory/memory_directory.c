@@ -59,7 +59,7 @@ static int system_check(struct memory_directory *directory, struct reason *reaso
 	if (system.f_type == HUGETLBFS_MAGIC)
 		return reason_set(reason, -EOPNOTSUPP,
 		                  "the shared memory directory '%s' is on a hugetlbfs, which is not supported: use a "
-		                  "tmpfs (mount it with huge=always for huge pages)",
+		                  "tmpfs, such as --segments-dir /dev/shm/emad",
 		                  directory->path);
 	return 0;
 }

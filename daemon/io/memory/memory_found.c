@@ -69,8 +69,8 @@ static int finding_add(struct finding *finding, const char *name, int fd, bool i
 
 	if (!memory_segment_identity(name, &segment)) {
 		say(maker,
-		    "the file descriptor '%.200s' was passed by the service manager, but emad does not know it: "
-		    "closing it",
+		    "ignoring the unknown file descriptor '%.200s' that the service manager passed; no action is "
+		    "needed",
 		    name);
 		close(fd);
 		return 0;

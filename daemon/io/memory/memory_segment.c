@@ -146,14 +146,14 @@ static const char *hint_of(const struct memory *memory, int directory, int code)
 	struct rlimit limit;
 
 	if (memory->fd < 0 && directory < 0 && (code == -EPERM || code == -EACCES || code == -ENOSYS))
-		return "; memfd_create is denied, usually by a container's seccomp profile: allow it, or keep the "
-		       "shared memory in files with --segments-dir /dev/shm/emad";
+		return "; the system or container forbids memfd_create: start emad with --segments-dir "
+		       "/dev/shm/emad, which does not need it";
 	if (code == -EFBIG)
-		return "; raise LimitFSIZE= of the unit (in a shell ulimit -f)";
+		return "; raise the file size limit (ulimit -f, or systemd's LimitFSIZE=)";
 	if (code == -ENOENT && memory->fd >= 0)
 		return "; /proc is missing: mount it";
 	if (code == -ENOMEM && getrlimit(RLIMIT_AS, &limit) == 0 && limit.rlim_cur != RLIM_INFINITY)
-		return "; raise LimitAS= of the unit (in a shell ulimit -v)";
+		return "; raise the memory limit (ulimit -v, or systemd's LimitAS=)";
 	return "";
 }
 
@@ -211,23 +211,24 @@ static int facts_check(int fd, bool is_sealed, const struct stat *facts, struct 
 		return reason_set(reason, STATUS_ECORRUPT, "it belongs to uid %u, and the daemon is uid %u", facts->st_uid,
 		                  geteuid());
 	if (facts->st_mode & 077)
-		return reason_set(reason, STATUS_ECORRUPT, "its permissions are %04o, and they must be 0600, so that no other user can "
-		                  "have written to it", facts->st_mode & 07777);
+		return reason_set(reason, STATUS_ECORRUPT,
+		                  "its permissions are %04o instead of 0600, so it was not protected from other users",
+		                  facts->st_mode & 07777);
 	if (facts->st_size <= 0 || facts->st_size % LAYOUT_PAGE_BYTES != 0)
 		return reason_set(reason, STATUS_ECORRUPT,
-		                  "it has %jd bytes, which is not a multiple of the page size, %d",
-		                  (intmax_t)facts->st_size, LAYOUT_PAGE_BYTES);
+		                  "it has %jd bytes, which is not a valid size",
+		                  (intmax_t)facts->st_size);
 	/* A segment may have holes, but one without any memory was never made. */
 	if (hole_measure(fd, facts) == (uint64_t)facts->st_size)
 		return reason_set(reason, STATUS_ECORRUPT,
-		                  "none of its %jd bytes are allocated", (intmax_t)facts->st_size);
+		                  "it holds no data (none of its %jd bytes are allocated)", (intmax_t)facts->st_size);
 	if ((fcntl(fd, F_GETFL) & O_ACCMODE) != O_RDWR)
 		return reason_set(reason, STATUS_ECORRUPT, "it is not open for reading and writing");
 	if (is_sealed && (seals < 0 || (seals & SEALS) != SEALS))
 		return reason_set(reason, STATUS_ECORRUPT,
-		                  "another process could resize it and crash the daemon (it has the memfd seals %#x, "
-		                  "and %#x are needed)",
-		                  (unsigned)(seals < 0 ? 0 : seals), (unsigned)SEALS);
+		                  "its size is not locked, so another process could resize it and crash the daemon "
+		                  "(seals %#x)",
+		                  (unsigned)(seals < 0 ? 0 : seals));
 	return 0;
 }
 
@@ -243,10 +244,10 @@ int memory_segment_files_short(uint64_t segment_count, struct reason *reason)
 
 	(void)getrlimit(RLIMIT_NOFILE, &limit);
 	return reason_set(reason, -EMFILE,
-	                  "%.200s. The EMAs are preserved, but their %" PRIu64 " shared memory segments need "
-	                  "%" PRIu64 " open files, and the limit is %" PRIu64 ". Raise LimitNOFILE= of the unit "
-	                  "(docker run --ulimit nofile=%" PRIu64 "; in a shell ulimit -Hn)",
-	                  reason->text, segment_count, needed, (uint64_t)limit.rlim_cur, needed);
+	                  "%.200s. The EMAs are preserved, but the limit of %" PRIu64 " open files is too low to "
+	                  "load them. Raise it to %" PRIu64 " (ulimit -Hn, docker run --ulimit nofile=, or systemd's "
+	                  "LimitNOFILE=)",
+	                  reason->text, (uint64_t)limit.rlim_cur, needed);
 }
 
 int memory_segment_take(int fd, uint64_t segment, bool is_sealed, struct memory *ret_memory, struct reason *reason)

@@ -80,9 +80,9 @@ static void job_run(void *context, struct work *work)
 
 	place.moved_bytes = &job->moved_bytes;
 	place.space_hint = job->kind == JOB_SNAPSHOT
-				   ? "; free some disk space, or save fewer snapshots with the schedule's keep= (how "
-				     "many) or snapshot= (the interval)"
-				   : "; free some disk space, or lower checkpoint-keep";
+				   ? "; free some disk space, or save fewer snapshots: lower keep= or raise "
+				     "snapshot= in the schedule"
+				   : "; free some disk space, or lower checkpoint-keep in emad.conf";
 	job->status = claim_job_needs_claim(job) ? files_claims_enter(&place, job, &guard) : 0;
 	if (job->status != 0 && job->kind == JOB_READ) {
 		job->read.arranges = false;

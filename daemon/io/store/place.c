@@ -122,7 +122,7 @@ int files_failed(const struct files_place *place, struct reason *reason, const c
 int files_gone(const struct files_place *place, struct reason *reason)
 {
 	return reason_set(reason, -ENOENT,
-	                  "the directory 'checkpoints' is missing from the state directory '%.200s', so no EMA can "
-	                  "be saved. Mount it again, or recreate it to continue without the earlier checkpoints",
+	                  "no EMA can be saved: the directory 'checkpoints' is missing from the state directory "
+	                  "'%.200s'. Mount it again if it was unmounted, or recreate it if it was deleted",
 	                  place->state_dir);
 }

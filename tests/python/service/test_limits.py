@@ -75,9 +75,7 @@ def test_segments_that_too_few_open_files_allow_wait_for_more(tmp_path, process)
     with emad.Client(process.url, timeout=WAIT_SECONDS) as client:
         models_make(client, NAMES)
     process.kill()
-    with pytest.raises(
-        RuntimeError, match=r"\d+ shared memory segments need \d+ open files, and the limit is 128\. Raise"
-    ):
+    with pytest.raises(RuntimeError, match=r"the limit of 128 open files is too low to load them\. Raise it to \d+"):
         process.start(under=limited("nofile", 128))
     process.start()
     with emad.Client(process.url, timeout=WAIT_SECONDS) as client:
@@ -89,7 +87,7 @@ def test_segments_that_too_few_open_files_allow_wait_for_more(tmp_path, process)
 def test_the_daemon_raises_its_limit_of_open_files_and_says_what_it_allows(process, emactl):
     process.start(under=("prlimit", "--nofile=64:4096"))
     assert resource.prlimit(process.process.pid, resource.RLIMIT_NOFILE) == (4096, 4096)
-    process.logged("4096 open files allows only 1504 shared memory segments and 512 connections")
+    process.logged("4096 open files allow 1504 blocks of EMA memory and 512 connections")
     shown = subprocess.run(
         [emactl, "status", "--quiet", "--socket", process.url], capture_output=True, text=True, check=True
     ).stdout

@@ -143,10 +143,10 @@ static const struct {
 	{ "[model a]\nslot=3\n", 2, "the nearest is 'slots' in [model PATTERN]" },
 	{ "[daemon]\nslots=3\n", 2, "[daemon] slots is not a key; the nearest is 'slots' in [limits]" },
 	{ "[limits]\nprofiles=ema=swa\n", 2, "the nearest is 'profiles' in [model PATTERN]" },
-	{ "slots=3\n", 1, "slots comes before the first [section]; the nearest key is 'slots' in [limits]" },
+	{ "slots=3\n", 1, "slots comes before the first [section]: if you mean 'slots', move it under [limits]" },
 	{ "[limit]\nslots=1\n", 1, "[limit] is not a section; the nearest is [limits]" },
 	{ "[models *]\nslots=1\n", 1, "the nearest is [model PATTERN]" },
-	{ "[model]\nslots=3\n", 1, "[model] lacks a pattern: write [model PATTERN]" },
+	{ "[model]\nslots=3\n", 1, "[model] lacks a pattern of model names: write [model PATTERN]" },
 	{ "[model ]\nslots=3\n", 1, "lacks a pattern" },
 	{ "[]\nslots=3\n", 1, "expected [section] or key=value" },
 	{ "[limits]\nslots=3\n[daemon]\n[limits]\nstages=1\n", 4, "duplicate section [limits], first seen in line 1" },
@@ -265,7 +265,7 @@ static const struct {
 	{ "[daemon]\nstate-dir=/srv/ema ; log-level=debug\n", 2, "[daemon] state-dir: 'log-level=debug' after the ';' was taken as a "
 	  "comment: write each key on its own line" },
 	{ "[limits]\nslots=4 ; stages = 1\n", 2, "[limits] slots: 'stages = 1' after the ';'" },
-	{ "[model a]\nprofiles=ema=yolo\n  ;copy=*.bias\n", 3, "[model] profiles: ';copy=*.bias' was taken as a comment" },
+	{ "[model a]\nprofiles=ema=yolo\n  ;copy=*.bias\n", 3, "[model] profiles: ';copy=*.bias' is ignored, because" },
 	/* Several values. */
 	{ "[model a]\nguards=loss_max=10,loss_max=20\n", 2, "[model] guards: loss_max has several values, and only the last one is used" },
 	{ "[model a]\nprofiles=ema=yolo\n  slow=yolo;copy=*.bias;drop=*.bias\n  swa=swa\n", 3, "[model] profiles: slow: rule 2 (*.bias) is never" },

@@ -84,9 +84,10 @@ START_TEST(only_limits_that_somebody_has_set_are_worth_a_warning)
 	ck_assert(!fit(&settings, &reason));
 	set("segments-max", "101");
 	ck_assert(fit(&settings, &reason));
-	ck_assert_msg(strstr(reason.text, "the limit on open files is 284, but 286 are needed for segments-max=101 "
-	                      "and connections-max=10. The daemon runs with these reduced to "
-	                      "100 and 10") != NULL, "%s", reason.text);
+	ck_assert_msg(strstr(reason.text, "the limit on open files is 284, so the daemon can serve fewer EMAs or "
+	                      "clients than configured. Raise it to 286 (") != NULL, "%s", reason.text);
+	ck_assert_uint_eq(settings.segment_count_max, 100);
+	ck_assert_uint_eq(settings.connection_count_max, 10);
 	set("segments-max", NULL);
 	set("connections-max", "36");
 	ck_assert(fit(&settings, &reason));

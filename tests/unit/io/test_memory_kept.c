@@ -310,7 +310,7 @@ START_TEST(what_cannot_be_kept_is_there_all_the_same_and_told)
 	memory = make(5, 2, PAGE);
 	ck_assert_int_eq(made->status, 0);
 	ck_assert_ptr_nonnull(memory[1].base);
-	ck_assert_msg(strstr(made->reason.text, "emad-0000000000000005, 4096 bytes) will not survive a "
+	ck_assert_msg(strstr(made->reason.text, "emad-0000000000000005) will not survive a "
 	                                        "restart") != NULL,
 	              "%s", made->reason.text);
 	memory_drop(maker, &memory[0]);
@@ -348,19 +348,20 @@ static const struct {
 	const char *says;
 } bad[] = {
 	{ "emad-00000000000000ff", 0, 0600, SEALS, 0, false, false, false, "it has 0 bytes" },
-	{ "emad-00000000000000ff", 5000, 0600, SEALS, 0, false, false, false, "it has 5000 bytes, which is not a multiple" },
+	{ "emad-00000000000000ff", 5000, 0600, SEALS, 0, false, false, false,
+	  "it has 5000 bytes, which is not a valid size" },
 	{ "emad-00000000000000ff", PAGE, 0640, SEALS, 0, false, false, false, "its permissions are 0640" },
 	{ "emad-00000000000000ff", PAGE, 0602, SEALS, 0, false, false, false, "its permissions are 0602" },
-	{ "emad-00000000000000ff", PAGE, 0600, F_SEAL_SHRINK, 0, false, false, false, "it has the memfd seals 0x2" },
+	{ "emad-00000000000000ff", PAGE, 0600, F_SEAL_SHRINK, 0, false, false, false, "(seals 0x2)" },
 	{ "emad-00000000000000ff", PAGE, 0600, SEALS | F_SEAL_WRITE, 0, false, false, false, "cannot be mapped" },
 	{ "emad-00000000000000ff", 4 * PAGE, 0600, SEALS, 0, true, false, false, "none of its 16384 bytes are allocated" },
 	{ "emad-00000000000000ff", PAGE, 0600, SEALS, 0, false, true, false, "not open for reading and writing" },
 	{ "emad-00000000000000ff", PAGE, 0600, SEALS, 65534, false, false, false, "it belongs to uid 65534" },
-	{ "emad-00000000000000FF", PAGE, 0600, SEALS, 0, false, false, true, "'emad-00000000000000FF' was passed" },
-	{ "emad-ff", PAGE, 0600, SEALS, 0, false, false, true, "'emad-ff' was passed" },
-	{ "emad-0000000000000000", PAGE, 0600, SEALS, 0, false, false, true, "emad does not know it" },
-	{ "emad-00000000000000ff1", PAGE, 0600, SEALS, 0, false, false, true, "emad does not know it" },
-	{ "stored", PAGE, 0600, SEALS, 0, false, false, true, "emad does not know it" },
+	{ "emad-00000000000000FF", PAGE, 0600, SEALS, 0, false, false, true, "'emad-00000000000000FF' that the" },
+	{ "emad-ff", PAGE, 0600, SEALS, 0, false, false, true, "descriptor 'emad-ff'" },
+	{ "emad-0000000000000000", PAGE, 0600, SEALS, 0, false, false, true, "unknown file descriptor" },
+	{ "emad-00000000000000ff1", PAGE, 0600, SEALS, 0, false, false, true, "unknown file descriptor" },
+	{ "stored", PAGE, 0600, SEALS, 0, false, false, true, "unknown file descriptor" },
 };
 
 START_TEST(a_descriptor_that_is_not_what_it_must_be_is_refused)
@@ -462,7 +463,7 @@ START_TEST(too_few_open_files_lose_nothing)
 	ck_assert_int_eq(memory_find(maker, handed, 3, &found, &reason), -EMFILE);
 	ck_assert_msg(strstr(reason.text, " cannot be taken over: its 4096 bytes cannot be mapped: "
 	                     "Too many open files. The EMAs are preserved, "
-	                     "but their 3 shared memory segments need ") != NULL, "%s", reason.text);
+	                     "but the limit of ") != NULL, "%s", reason.text);
 	while (count > 0)
 		close(spare[--count]);
 	drain();
@@ -685,7 +686,7 @@ START_TEST(a_disk_is_warned_of)
 	if (said_count == 0)
 		test_skip("/var/tmp is a tmpfs here");
 	else
-		says("is not on a tmpfs, so disk writes will slow down updates:");
+		says("is on a disk, not on a tmpfs:");
 	memory = made_well(1, 1, PAGE);
 	memory_drop(maker, memory);
 	memory_stop(maker);

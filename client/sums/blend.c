@@ -91,7 +91,8 @@ int blend_tensor_check(const char *path, const struct safetensors_entry *wanted,
 	    memcmp(found->extents, wanted->extents, wanted->dimension_count * sizeof(*wanted->extents)) == 0)
 		return 0;
 	return reason_set(reason, STATUS_EMANIFEST,
-	                  "%s has '%.*s' as %s %s, not %s %s: only files with the same tensors can be averaged", path,
+	                  "%s has '%.*s' as %s %s, but another file has it as %s %s: only files with the same "
+	                  "tensors can be averaged", path,
 	                  sentence_name_bytes(wanted->name), wanted->name, safetensors_dtype_name(found),
 	                  sentence_shape(found->extents, found->dimension_count).text, safetensors_dtype_name(wanted),
 	                  sentence_shape(wanted->extents, wanted->dimension_count).text);

@@ -85,8 +85,8 @@ static int path_add(struct parts *parts, const char *path, const char *model, st
 	}
 	if (parts->count == before)
 		return reason_set(reason, -ENOENT,
-		                  "%s has no post-hoc snapshots%s%.200s: train with posthoc=1000, or with a schedule "
-		                  "such as power:std=0.1,snapshot=1000",
+		                  "%s has no post-hoc snapshots%s%.200s: train with posthoc=1000 to record them, or "
+		                  "check the path",
 		                  input_file_name(path), model ? " of model " : "", model ? model : "");
 	return 0;
 }
@@ -124,7 +124,8 @@ static int parts_collect(struct parts *parts, const char *const *paths, size_t p
 	for (uint32_t i = 1; i < parts->count; i++) {
 		if (part_compare(&parts->items[i - 1], &parts->items[i]) == 0)
 			return reason_set(reason, STATUS_EARGUMENT,
-			                  "%s and %s both have std %g and step %" PRIu64 ", so they are the same "
+			                  "%s and %s both have relative EMA length %g and step %" PRIu64 ", so they "
+			                  "are the same "
 			                  "snapshot: omit one",
 			                  input_file_name(parts->items[i - 1].path), input_file_name(parts->items[i].path),
 			                  posthoc_std(parts->items[i].exponent), parts->items[i].step);

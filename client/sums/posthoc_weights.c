@@ -142,10 +142,11 @@ static int pieces_make(struct system *system, const struct posthoc_point *snapsh
 			continue;
 		if (pieces[before - 1].end == pieces[i].end)
 			return reason_set(reason, STATUS_EARGUMENT,
-			                  "snapshots %u and %u both have exponent %g and step %" PRIu64 ", so they "
+			                  "snapshots %u and %u have the same EMA length and are both of step "
+			                  "%" PRIu64 ", so they "
 			                  "are duplicates: omit one",
 			                  pieces[before - 1].snapshot + 1, pieces[i].snapshot + 1,
-			                  (double)pieces[i].exponent, pieces[i].end);
+			                  pieces[i].end);
 		pieces[i].begin = pieces[before - 1].end;
 		pieces[before - 1].next = i;
 	}
@@ -257,9 +258,9 @@ static int system_solve(struct system *system, const struct posthoc_point *targe
 		sum += snapshot_weight(system, &system->pieces[i], target->step);
 	if (!(sum > 0 && isfinite(sum)))
 		return reason_set(reason, STATUS_EARGUMENT,
-		                  "the %u snapshots cannot reconstruct the requested EMA (exponent %g) at step "
+		                  "the %u snapshots cannot reconstruct the requested EMA at step "
 		                  "%" PRIu64 ": use snapshots closer to that step",
-		                  system->count, target->exponent, target->step);
+		                  system->count, target->step);
 	memset(ret_coefficients, 0, count * sizeof(*ret_coefficients));
 	for (uint32_t i = 0; i < system->count; i++)
 		ret_coefficients[system->pieces[i].snapshot] =

@@ -81,8 +81,8 @@ static int search_init(struct tune_search *search, const struct emad_tune_option
 		                  search->budget);
 	if (!(search->std_min >= POSTHOC_STD_MIN && search->std_min < search->std_max && search->std_max <= POSTHOC_STD_MAX))
 		return reason_set(reason, STATUS_EARGUMENT,
-				  "the range of EMA lengths (std) is %g to %g; give the smaller one first, and keep "
-				  "both between %g and 0.2886",
+				  "cannot search the EMA lengths %g to %g. Give two fractions of the run between %g "
+				  "and 0.2886, the smaller one first",
 		                  search->std_min, search->std_max, POSTHOC_STD_MIN);
 	return 0;
 }
@@ -336,23 +336,25 @@ static void warnings_write(struct emad_tune *tune, const struct emad_trial *best
 		worst = longer;
 	if (!shorter)
 		reason_set(&tune->edge_warning, 0,
-			   "the best EMA length, std=%g, is the shortest that was evaluated: a shorter EMA, or the "
+			   "the best relative EMA length, %g, is the shortest that was evaluated: a shorter EMA, or "
+			   "the "
 			   "raw weights, may be better. Widen the search range, and check whether the metric should "
 			   "be minimized or maximized",
 			   best->std);
 	else if (!longer)
 		reason_set(&tune->edge_warning, 0,
-			   "the best EMA length, std=%g, is the longest that was evaluated: a longer EMA may be "
-			   "better (up to std=0.2886, the mean of the whole run). Widen the search range, and check "
+			   "the best relative EMA length, %g, is the longest that was evaluated: a longer EMA may be "
+			   "better. Widen the search range (at most to 0.2886), and check "
 			   "whether the metric should be minimized or maximized",
 			   best->std);
 	if (worst->error > POSTHOC_ERROR_NOTED)
 		reason_set(
 			&tune->snapshot_warning, 0,
-			"the search result may be inaccurate: %zu snapshots are too few. The EMA with std=%g, %s, "
-			"was approximated with an error of %.1f %%. In the next run, pass a smaller posthoc= interval",
+			"the search result may be inaccurate: %zu snapshots are too few. The EMA of relative length "
+			"%g (%s) was approximated with an error of %.1f %%. In the next run, pass a smaller posthoc= "
+			"interval",
 			tune->step_count, worst->std,
-			worst == best ? "the best length found" : "next to the best length found", 100 * worst->error);
+			worst == best ? "the best" : "close to the best", 100 * worst->error);
 }
 
 const char *emad_tune_warning(struct emad_tune *tune)

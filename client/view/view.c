@@ -118,9 +118,8 @@ static int facts_take(struct emad_view *view, const struct reply *reply, struct 
 	    index >= profile_count)
 		return reason_set(reason, STATUS_ECORRUPT,
 		                  "cannot read the EMA of model '%s': this version's metadata are damaged in memory. "
-		                  "Try again after the next update (for a bug report: checksum %016" PRIx64 " "
-		                  "stored, %016" PRIx64 " computed, EMA %" PRIu64 " of %u)",
-		                  view->model, checksum, checksum_here, index, profile_count);
+		                  "Try again after the next update",
+		                  view->model);
 	return 0;
 }
 

@@ -176,10 +176,9 @@ static int view_read(struct emad_view *view, const struct safetensors_entry *ent
 		                  dtype_name(output_dtype_kept(view->served, DTYPE_F32)), dtype_name(output_dtype_kept(served, DTYPE_F32)));
 	if (__builtin_mul_overflow(count, dtype_bytes(dtype), &bytes) || bytes > buffer_bytes)
 		return reason_set(reason, STATUS_EARGUMENT,
-		                  "the buffer is too small for tensor '%.*s': it needs %" PRIu64 " elements of "
-		                  "%" PRIu64 " bytes as %s, but has only %" PRIu64 " bytes",
-		                  sentence_name_bytes(entry->name), entry->name, count, dtype_bytes(dtype),
-		                  dtype_name(dtype), buffer_bytes);
+		                  "the buffer is too small for tensor '%.*s': %" PRIu64 " elements of dtype %s do not "
+		                  "fit into %" PRIu64 " bytes",
+		                  sentence_name_bytes(entry->name), entry->name, count, dtype_name(dtype), buffer_bytes);
 	if (count > 0 && !buffer)
 		return reason_set(reason, STATUS_EARGUMENT, "buffer is NULL");
 	convert_elements(entry->dtype, view->facts.image + entry->offset, dtype, buffer, count);

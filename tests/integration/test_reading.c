@@ -320,7 +320,7 @@ START_TEST(tensors_are_read_in_the_dtype_asked_for)
 			ck_assert_uint_eq(halves_read[WEIGHT_COUNT - 1], 0x63d0);
 			ck_assert_uint_eq(halves_read[WEIGHT_COUNT], 0xffff);
 			FAILS(EMAD_EARGUMENT, emad_view_read(view, i, EMAD_AS_F16, halves_read, 2 * WEIGHT_COUNT - 1));
-			ck_assert_ptr_nonnull(strstr(emad_error(), "120000 elements of 2 bytes as F16"));
+			ck_assert_ptr_nonnull(strstr(emad_error(), "120000 elements of dtype F16"));
 			ck_assert_ptr_nonnull(strstr(emad_error(), "239999"));
 			FAILS(EMAD_EARGUMENT, emad_view_read(view, i, EMAD_AS_F16, NULL, 2 * WEIGHT_COUNT));
 			FAILS(EMAD_EARGUMENT, emad_view_read(view, i, 77, halves_read, sizeof(halves_read)));

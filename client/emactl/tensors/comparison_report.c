@@ -65,8 +65,8 @@ static void others_print(const struct comparison *comparison)
 
 		if (pair->is_comparable)
 			continue;
-		printf("%s", !pair->b ? "only in the first:  " : !pair->a ? "only in the second: " : "shapes differ:  "
-		       "    ");
+		printf("%s",
+		       !pair->b ? "only in the first:  " : !pair->a ? "only in the second: " : "shapes differ:      ");
 		table_write_safe(stdout, pair->a ? pair->a->name : pair->b->name);
 		if (pair->a)
 			printf(" %s", sentence_shape(pair->a->extents, pair->a->dimension_count).text);

@@ -63,8 +63,7 @@ int corrections_check(const struct profile *profiles, uint32_t count, struct rea
 		if (!is_needed)
 			return reason_set(reason, STATUS_EPROFILE,
 			                  "profile '%s': remove part= from the schedule, because only the daemon may "
-			                  "set it. With bias correction, read the uncorrected EMA as NAME-average "
-			                  "and the initial weights as NAME-start",
+			                  "set it",
 			                  profiles[p].name);
 	}
 	return 0;
@@ -94,7 +93,8 @@ int corrections_complete(struct profile *profiles, uint32_t *count, struct reaso
 			if (!code && profile_find(profiles, used, derived.name) >= 0)
 				code = reason_set(reason, STATUS_EPROFILE,
 				                  "profile '%s' needs the name '%s' for a second EMA that emad adds "
-				                  "for bias correction: give your own EMA of that name another name",
+				                  "for bias correction: one of your EMAs already has that name, so "
+				                  "rename it",
 				                  profiles[p].name, derived.name);
 			if (code)
 				return code;

@@ -119,11 +119,11 @@ static int memory_check(const struct service *service, const struct model *model
 	if (fits(needed, used, most))
 		return 0;
 	return reason_set(reason, STATUS_EMEMORY,
-	                  "model '%s' needs %" PRIu64 " bytes (its weights have %" PRIu64 "%s), but only %" PRIu64 " "
+	                  "model '%s' needs %" PRIu64 " bytes of host memory%s, but only %" PRIu64 " "
 	                  "of %" PRIu64 " (memory-max) are left. Delete a model that you no longer need with 'emactl "
 	                  "remove MODEL', or raise memory-max",
-	                  model->name, needed, model->payload_bytes,
-	                  model->profile_change.geometry ? ", and its previous EMA is still in memory" : "",
+	                  model->name, needed,
+	                  model->profile_change.geometry ? " while its previous EMA is still loaded" : "",
 	                  most > used ? most - used : 0, most);
 }
 
@@ -150,19 +150,18 @@ static int segments_check(const struct service *service, const struct model *mod
 		return 0;
 	if (service->settings.open_file_count_max > 0)
 		return reason_set(reason, STATUS_ELIMIT,
-		                  "the daemon's limit on open files is too low: model '%s' needs %" PRIu64 " shared "
-		                  "memory segments, but only %" PRIu64 " of %" PRIu64 " are left with %" PRIu64 " "
-		                  "files. Raise LimitNOFILE= of its unit (docker run --ulimit nofile=N; in a shell "
-		                  "ulimit -Hn), and restart the daemon",
-		                  model->name, needed, most > used ? most - used : 0, most,
-		                  service->settings.open_file_count_max);
+		                  "the daemon's limit on open files is too low for model '%s': it is %" PRIu64 ". "
+		                  "Raise it, and restart the daemon (systemd: LimitNOFILE=; Docker: --ulimit "
+		                  "nofile=N; shell: ulimit -Hn)",
+		                  model->name, service->settings.open_file_count_max);
 	return reason_set(reason, STATUS_ELIMIT,
-	                  "model '%s' needs %" PRIu64 " shared memory segments (for %" PRIu32 " copies of its EMA "
-	                  "and %" PRIu32 " ranks%s), but only %" PRIu64 " of %" PRIu64 " (segments-max) are left. "
+	                  "model '%s' needs %" PRIu64 " blocks of shared memory%s, but only %" PRIu64 " of "
+	                  "%" PRIu64 " (segments-max) are left. "
 	                  "Delete a model that you no longer need with 'emactl remove MODEL', or raise segments-max "
 	                  "(under systemd it is at most 7168)",
-	                  model->name, needed, model->slot_count, model->world,
-	                  model->profile_change.geometry ? ", plus its previous EMA" : "", most > used ? most - used : 0, most);
+	                  model->name, needed,
+	                  model->profile_change.geometry ? " while its previous EMA is still loaded" : "",
+	                                                   most > used ? most - used : 0, most);
 }
 
 int limits_check(const struct service *service, const struct model *applicant, const struct usage *usage, struct reason *reason)

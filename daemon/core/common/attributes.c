@@ -38,7 +38,8 @@ static int object_parse(const char *what, size_t bytes_max, const char *text, si
 	if (!json)
 		return -ENOMEM;
 	if (strlen(json) > bytes_max) {
-		code = reason_set(reason, STATUS_ELIMIT, "the %s are %zu bytes of JSON, and the limit is %zu", what, strlen(json),
+		code = reason_set(reason, STATUS_ELIMIT, "the %s are %zu bytes of JSON, and the limit is %zu: make "
+		                  "them smaller", what, strlen(json),
 		                  bytes_max);
 		free(json);
 		return code;

@@ -97,9 +97,9 @@ int share_take(struct share *share, enum share_kind kind, uint64_t amount, uint6
 	if (!user->is_trusted && mine > 0 && mine + amount > max - all - amount) {
 		user_text(user, who, sizeof who);
 		return reason_set(reason, STATUS_EBUSY,
-		                  "the daemon is busy: %" PRIu64 " %s of %s %s already, which is one user's share of "
-		                  "the limit of %" PRIu64 " (%s)%s: try again later",
-		                  mine, kinds[kind].noun, who, kinds[kind].verb, max, kinds[kind].setting, more);
+		                  "you have used up your share of the daemon (%s): %" PRIu64 " %s of %s %s already%s. "
+		                  "Try again later, or run fewer clients",
+		                  kinds[kind].setting, mine, kinds[kind].noun, who, kinds[kind].verb, more);
 	}
 	share_add(share, kind, amount);
 	return 0;

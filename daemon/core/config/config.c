@@ -39,16 +39,16 @@ const struct config_key config_keys[] = {
 	  "daemon without systemd. Use a dedicated directory on a tmpfs, such as /dev/shm/emad. Trainers must then "
 	  "run as the daemon's user. Empty: systemd's file descriptor store keeps the memory across restarts." },
 	{ "daemon", "workers", CONFIG_COUNT, AT(worker_count), "0", 0, 256, NULL, false,
-	  "Threads that compute the EMAs. 0: one per CPU core up to 4; with more than 16 cores a quarter of them, at "
-	  "most 32." },
+	  "Threads that compute the EMAs. 0: automatic, which is one per CPU core, up to 4. Hosts with over 16 cores "
+	  "get one per four cores, up to 32." },
 	{ "daemon", "log-level", CONFIG_WORD, AT(log_level), "notice", 0, 3, LEVELS, true,
 	  "The daemon logs messages of this level and more urgent ones." },
 	{ "daemon", "stop-timeout", CONFIG_DURATION_MS, AT(stop_timeout_ms), "20s", 0, DAY_MS, NULL, true,
 	  "At shutdown the daemon applies the queued EMA updates, and gives up after this long without progress. 0: "
 	  "it does not wait for them." },
 	{ "daemon", "end-unused", CONFIG_DURATION_MS, AT(end_unused_ms), "0ms", 0, 365 * DAY_MS, NULL, false,
-	  "For a per-user daemon, which exits after its last client: how long an idle client that connects through "
-	  "EMAD_SOCKET keeps the daemon running. Other clients keep it running until they exit. 0: the daemon never "
+	  "A per-user daemon exits when it has no clients left. A client that connects through EMAD_SOCKET stops "
+	  "counting after it has been idle this long. Other clients count until they exit. 0: the daemon never "
 	  "exits by itself." },
 	{ "limits", "memory-max", CONFIG_MEMORY, AT(settings.memory_bytes_max), "80%", MEBI, 1024 * TEBI, NULL, true,
 	  "Maximum shared memory of all models together. A percentage is of the host's memory, or of the cgroup's "
@@ -68,10 +68,11 @@ const struct config_key config_keys[] = {
 	  "systemd's file descriptor store, so set FileDescriptorStoreMax= to at least this number. Under systemd "
 	  "the limit is at most 7168, and a low LimitNOFILE= reduces it." },
 	{ "limits", "connections-max", CONFIG_COUNT, AT(connection_count_max), "2048", 1, 65535, NULL, true,
-	  "Maximum number of connections to each of the two sockets. A low LimitNOFILE= reduces it: see 'emactl "
-	  "status'. Lowering it closes no connection. So that nobody takes them all, one user or token may use half "
-	  "of the connections that the others leave free, and all remote clients together three quarters of the "
-	  "limit. Clients without a token count as one user, and local administrators are exempt. The same shares "
+	  "Maximum number of connections to each of the daemon's two sockets. A low LimitNOFILE= reduces it: see "
+	  "'emactl "
+	  "status'. Lowering it closes no connection. One user or token may use half of what the others leave free. "
+	  "Remote clients together may use three quarters of the limit. Clients without a token count as one user, "
+	  "and local administrators are exempt. The same shares "
 	  "apply to waiting-max, waiting-memory-max, receiving-max and replies-max." },
 	{ "limits", "waiting-max", CONFIG_COUNT, AT(settings.waiting_count_max), "8192", 1, 1000000, NULL, true,
 	  "Maximum number of blocked requests, such as readers that wait for a step." },
@@ -135,8 +136,8 @@ const struct config_key config_keys[] = {
 	  "not apply at shutdown." },
 	{ "http", "http-listen", CONFIG_ADDRESSES, AT(http_listen), "", 0, 0, NULL, false,
 	  "Addresses for HTTP, such as 127.0.0.1:9464 or [::1]:9464. There the daemon serves metrics, a web page, "
-	  "and the EMAs. With port 0 the log names the port. Empty: no HTTP. TCP does not identify users: set "
-	  "http-token-file=, or every process that reaches the port can read." },
+	  "and the EMAs. Port 0 picks a free port, and logs it. Empty: no HTTP. Unless you set http-token-file=, "
+	  "anyone who reaches the port can read the EMAs." },
 	{ "http", "http-token-file", CONFIG_PATH, AT(http_token_file), "", 0, 0, NULL, true,
 	  "A file whose first line is the token that every HTTP request must have, except /healthz and /readyz. A "
 	  "systemd credential http.token is the default. The daemon reads the file again at a reload." },

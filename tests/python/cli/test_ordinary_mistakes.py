@@ -137,7 +137,7 @@ def test_tune_recommends_nothing_if_all_trials_are_equal(client, run, tunable, t
 def test_the_error_in_a_warning_of_tune_is_that_of_the_row_that_it_names(run, tunable, tmp_path, best):
     command = f"test {{std}} = {best}; echo $?"
     done = run("tune", tunable, "--score", "loss", "--trials", "3", "--exec", command, cwd=tmp_path)
-    std, place, error = re.search(r"with std=(\S+), (.+?) length found, .*? error of (\S+) %", done.stderr).groups()
+    std, place, error = re.search(r"relative length (\S+) \((.+?)\) .*? error of (\S+) %", done.stderr).groups()
     assert re.search(rf"^{std} +\S+ +{error} %", done.stdout, re.MULTILINE)
     assert (place == "the best") == (std == best)
 

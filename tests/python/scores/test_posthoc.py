@@ -265,7 +265,7 @@ def pair(tmp_path):
         ({"w": np.ones((3, 2))}, emad.ManifestError, ["'w'", "F64 [3,2]", "F32"]),
         ({"w": np.full((3, 2), np.nan, np.float32)}, emad.CorruptError, ["c.safetensors", "'w'", "NaN", "omit"]),
         ({"b": np.array([1, np.inf], np.float32)}, emad.CorruptError, ["c.safetensors", "'b'", "infinity"]),
-        ({"step": 200}, emad.ArgumentError, ["b.safetensors", "c.safetensors", "std 0.05", "step 200", "omit one"]),
+        ({"step": 200}, emad.ArgumentError, ["b.safetensors", "c.safetensors", "length 0.05", "step 200", "omit one"]),
         ({"step": 0}, emad.ProfileError, ["step 0"]),
         ({"without": ["emad.step"]}, emad.ProfileError, ["schedule and step"]),
         ({"without": ["emad.schedule"]}, emad.ProfileError, ["schedule and step"]),
@@ -323,10 +323,10 @@ def test_a_directory_gives_what_fits_and_teaches_when_nothing_does(pair, tmp_pat
     assert [part.step for part in made.parts] == [100, 200]
     with pytest.raises(emad.ProfileError, match="other"):
         emad.posthoc(tmp_path / "files", None, std=0.07)
-    with fails_with(errno.ENOENT, match="of model absent.*snapshot=1000"):
+    with fails_with(errno.ENOENT, match="of model absent.*posthoc=1000"):
         emad.posthoc(tmp_path / "files", None, std=0.07, model="absent")
     (tmp_path / "empty").mkdir()
-    with fails_with(errno.ENOENT, match="snapshot=1000"):
+    with fails_with(errno.ENOENT, match="posthoc=1000"):
         emad.posthoc(tmp_path / "empty", None, std=0.07)
 
 

@@ -54,7 +54,7 @@ def test_models_for_which_too_few_files_may_be_open_at_once_are_served_one_after
         for name in NAMES:
             assert client.show(name)["step"] == 1
         # While as many models as fit are in use, whoever asks for another hears why it stays on disk.
-        with pytest.raises(emad.LimitError, match="is on disk.*open files is too low.*256 files. Raise LimitNOFILE="):
+        with pytest.raises(emad.LimitError, match="is on disk.*open files is too low.*is 256. Raise.*LimitNOFILE="):
             for name in NAMES:
                 client.checkpoint(name)  # a view alone would be served from the file
                 views.enter_context(client.view(name, "ema"))

@@ -392,7 +392,8 @@ static const struct {
 	{1, {{5, 10}}, {1e6 + 1, 10}, STATUS_EARGUMENT, "from 0 to 1000000"},
 	{1, {{5, 10}}, {(double)NAN, 10}, STATUS_EARGUMENT, "the requested EMA has the exponent"},
 	{2, {{5, 10}, {6, 20}}, {5, 9}, STATUS_EARGUMENT, "step 9 was requested, but the oldest snapshot is of step 10"},
-	{2, {{5, 10}, {5, 10}}, {5, 20}, STATUS_EARGUMENT, "snapshots 1 and 2 both have exponent 5 and step 10"},
+	{2, {{5, 10}, {5, 10}}, {5, 20}, STATUS_EARGUMENT, "snapshots 1 and 2 have the same EMA length and are both "
+	                                                   "of step 10"},
 	{POSTHOC_COUNT_MAX + 1, {{5, 10}}, {5, 10}, STATUS_ELIMIT, "16385 snapshots, at most 16384"},
 };
 

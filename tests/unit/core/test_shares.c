@@ -42,8 +42,8 @@ START_TEST(one_user_takes_half_and_leaves_something_for_everybody)
 	struct share greedy = share_of(1, ""), again = share_of(1, ""), other = share_of(2, ""), more[50];
 
 	ck_assert_uint_eq(take_all(&greedy), MAX / 2);
-	ck_assert_str_eq(reason.text, "the daemon is busy: 500 requests of uid 1 are waiting already, which is one user's share of the "
-	                              "limit of 1000 (waiting-max): try again later");
+	ck_assert_str_eq(reason.text, "you have used up your share of the daemon (waiting-max): 500 requests of uid 1 "
+	                 "are waiting already. Try again later, or run fewer clients");
 	/* A further connection gives a user no further share. */
 	ck_assert_uint_eq(take_all(&again), 0);
 	ck_assert_uint_eq(take_all(&other), MAX / 4);

@@ -203,7 +203,7 @@ START_TEST(the_number_of_segments_is_bounded)
 	fake_trainer_init(&second, &host, "second", fake_manifest(0, 1));
 	fake_trainer_join(&trainer);
 	ck_assert_str_eq(fake_host_expect(&host, fake_trainer_register(&second), STATUS_ELIMIT)->error,
-	                 "model 'second' needs 5 shared memory segments (for 3 copies of its EMA and 1 ranks), "
+	                 "model 'second' needs 5 blocks of shared memory, "
 	                 "but only 4 of 9 (segments-max) are left. Delete a model that you no longer need "
 	                 "with 'emactl remove MODEL', or raise segments-max (under systemd it is at most 7168)");
 	host.settings.segment_count_max = 10;
@@ -213,8 +213,8 @@ START_TEST(the_number_of_segments_is_bounded)
 	/* Slots of other profiles are made before the old ones go. */
 	number = fake_profiles_set(&host, "first", profiles, 1000);
 	ck_assert_str_eq(fake_host_expect(&host, number, STATUS_ELIMIT)->error,
-	                 "model 'first' needs 8 shared memory segments (for 3 copies of its EMA and 1 ranks, plus "
-	                 "its previous EMA), but only 5 of 10 "
+	                 "model 'first' needs 8 blocks of shared memory while its previous EMA is still loaded, but "
+	                 "only 5 of 10 "
 	                 "(segments-max) are left. Delete a model that you no longer need "
 	                 "with 'emactl remove MODEL', or raise segments-max (under systemd it is at most 7168)");
 	host.settings.segment_count_max = 7;

@@ -238,8 +238,8 @@ int emad_rollback_check(struct emad_client *client, const char *model, const cha
 	    (spread.is_sharded || (may_restore_shard && is_lone_shard(client, &home, model, run, timeout_ms))))
 		code = reason_set(
 			&reason, STATUS_EMANIFEST,
-			"this run of '%s' is sharded over several nodes, and a rollback would change only one "
-			"shard. Resume the job from an earlier checkpoint instead",
+			"this run of '%s' is sharded over several nodes, so it cannot be rolled back. Resume the job "
+			"from an earlier checkpoint instead",
 			model);
 	shared_home_finish(&home);
 	return error_report(code, &reason);

@@ -149,8 +149,7 @@ static int missing_explain(const struct shard *shards, uint32_t count, const str
 	while (has_node(shards, count, anchor, node))
 		node++;
 	return reason_set(reason, STATUS_ENOVERSION,
-			  "the model is sharded over %" PRIu32 " nodes, and the shard of node %" PRIu32 " is "
-			  "missing: pass the shards of all nodes",
+			  "the model is sharded over %" PRIu32 " nodes, and the shard of node %" PRIu32 " is missing",
 			  anchor->mark.node_count, node);
 }
 

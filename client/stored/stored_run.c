@@ -144,8 +144,8 @@ int stored_run_open(struct stored_run *run, const char *directory, const char *m
 	if (run->node_count == 0)
 		return reason_set(
 			reason, STATUS_ENOMODEL,
-			"%s has no checkpoint of '%s'. Check that it is a state directory, or holds all nodes' state "
-			"directories. A new job writes its first checkpoint after ten minutes by default",
+			"%s has no checkpoint of '%s'. Check the name, and that the path is emad's state directory "
+			"(or holds those of all nodes). A new job first saves after ten minutes by default",
 			input_file_name(directory), model);
 	qsort(run->nodes, run->node_count, sizeof(*run->nodes), node_compare);
 	for (struct stored_node *node = run->nodes; node < run->nodes + run->node_count; node++) {

@@ -95,8 +95,7 @@ def announce(names: Sequence[str], remedy: str) -> None:
         _log.info("Judging by the metric's name, %s; pass %s to change that", taken, remedy)
     if unknown:
         warn(
-            f"assuming that higher is better for {unknown}; pass {remedy} to say whether lower or higher values are "
-            "better",
+            f"assuming that higher is better for {unknown}; pass {remedy} to confirm or change that",
             MetricWarning,
         )
 

@@ -93,9 +93,9 @@ def is_opaque(tensor: Any) -> bool:
 
 def opaque_error(name: str, tensor: Any) -> TypeError:
     return TypeError(
-        f"tensor '{name}' is a {type(tensor).__name__}, a tensor subclass without plain storage, and cannot be "
-        "averaged: leave it out, or train it as a plain tensor. ModelEMA skips it if it is frozen with "
-        "requires_grad_(False)"
+        f"tensor '{name}' is a {type(tensor).__name__}, a tensor subclass that cannot be averaged. Train it as a "
+        "plain tensor, or freeze it with requires_grad_(False) so that ModelEMA skips it. With Client.trainer(), "
+        "leave it out"
     )
 
 
@@ -344,7 +344,10 @@ def _torch_check(name: str, tensor: Any) -> None:
         raise opaque_error(name, tensor)
     if tensor.layout is not torch.strided or tensor.is_meta or tensor.is_quantized:
         kind = "quantized" if tensor.is_quantized else f"{tensor.layout} on {tensor.device}"
-        raise TypeError(f"tensor '{name}' is {kind}; expected a dense tensor that has values")
+        raise TypeError(
+            f"tensor '{name}' is {kind}; expected a dense tensor that has values. Sparse, quantized and meta tensors "
+            "cannot be averaged"
+        )
 
 
 def _kind(module: str, name: str) -> Optional[type]:

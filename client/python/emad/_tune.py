@@ -108,10 +108,10 @@ class Tuned:
                 "the weights that emad passes to it."
             )
             return "\n".join([*lines, *self._stored_lines()])
-        error = f"error {100 * self.best.error:.1f} %"
+        error = f"error of {100 * self.best.error:.1f} %"
         lines.append(
-            f"For the next run, pass {self.advice} in place of the decay and warm-up (this EMA was approximated from "
-            f"snapshots, {error})."
+            f"For the next run, pass {self.advice} in place of the decay and warm-up. The snapshots approximated "
+            f"that EMA with an {error}."
         )
         if self.own is not None and self.gain is not None:
             own = "the run's own EMA" + ("" if self.own_step == self.step else f" of step {self.own_step}")

@@ -331,7 +331,9 @@ class View(Mapping):
 
     def _open_handle(self) -> c_void_p:
         if self._handle is None:
-            raise ClosedError(f"the view of '{self.model}' is closed")
+            raise ClosedError(
+                f"the view of '{self.model}' is closed: read it inside its `with` block, or open a new one"
+            )
         return self._handle
 
     def _entry(self, name: str) -> _Entry:
@@ -400,8 +402,8 @@ class View(Mapping):
         if mark.get("nodes", 1) > 1:
             raise ManifestError(
                 f"this is one shard of the EMA '{self.model}' (node {mark['node']} of {mark['nodes']}). To read the "
-                "whole model, pass all nodes' daemons to emad.Client([...]), or use 'dir://PATH' (--from in emactl), "
-                "where PATH contains all nodes' state directories. To read only this shard, pass part=True"
+                "whole model, pass the addresses of all nodes' daemons to emad.Client([...]), or the parent of their "
+                "state directories as 'dir://PATH' (--from). To read only this shard, pass part=True"
             )
         self._may_be_part = True
 

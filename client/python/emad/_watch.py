@@ -164,8 +164,8 @@ def _wait_for_new(daemons: Sequence[Connection], model: str, since_us: int, time
     while not all(_row(daemon, model, since_us) for daemon in daemons):
         if deadline is not None and time.monotonic() >= deadline:
             raise EmadTimeoutError(
-                f"no new version of '{model}' appeared within {timeout:g} s: pass a longer timeout, or leave out "
-                "only_new to take the latest existing version"
+                f"no new version of '{model}' appeared within {timeout:g} s. Check that training is running, or pass "
+                "a longer timeout. To take the latest existing version, leave out only_new"
             )
         time.sleep(RETRY_SECONDS)
 

@@ -214,9 +214,7 @@ class EMACallback(*_CALLBACKS):  # type: ignore[misc]  # mypy does not see Light
             check_alone(self, filter(_swaps_weights, trainer.callbacks))
         if self.ema is not None and trainer.world_size == 1:  # Ctrl-C or an error ended the previous fit().
             self._hide()
-            with training_goes_on(
-                "the next fit() resumes the EMA only if the module's weights come from the same training run"
-            ):
+            with training_goes_on("the next fit() may start a new EMA instead of resuming this one"):
                 self._stopped = (
                     trainer.global_step,
                     _Restored(self.ema.state_dict()["ema"], self.ema.updates, self.ema.extras(True)),

@@ -275,10 +275,9 @@ def start(
 def _warn_if_unnamed(loaded: Loaded) -> None:
     if "param.0" in loaded.tensors:
         _log.warning(
-            "a training script that passes module= or model_cls= will start a new EMA instead of resuming this one, "
-            "because the state has no names for its tensors (they become param.0, param.1, ...). To resume it, pass "
-            "the state to the EMA's load_state_dict() in that script, or name the tensors with "
-            "emad.migrate.load(FILE, module=model)"
+            "the state has no names for its tensors, so they become param.0, param.1, ... An EMA created with "
+            "module= or model_cls= expects names, and will start anew. To resume instead, pass the state to that "
+            "EMA's load_state_dict(), or add the names with emad.migrate.load(FILE, module=model)"
         )
 
 
@@ -290,9 +289,9 @@ def _check_finite(tensors: Mapping[str, torch.Tensor], profile: str) -> None:
         action = next((action for action, _, pattern in patterns if fnmatchcase(name, pattern)), "")
         if action != "drop" and not is_finite(tensor):
             raise ArgumentError(
-                f"tensor '{name}' holds NaN or infinity, which would spoil every EMA that continues from it. If it is "
-                "a constant, such as an attention mask, leave it out by setting profile= (--profile) to "
-                f"'{schedule};drop={name}'"
+                f"tensor '{name}' holds NaN or infinity, so the EMA is not imported. If training diverged, use an "
+                "earlier checkpoint. If the tensor is a constant, such as an attention mask, leave it out by setting "
+                f"profile= (--profile) to '{schedule};drop={name}'"
             )
 
 
@@ -341,8 +340,9 @@ def _load_state(state: Any, wanted: _Wanted) -> Loaded:
     known = f"{layout.kind}: {layout.text}" if layout else ", ".join(one.kind for one in LAYOUTS)
     parts = checkpoints.parts_text(state, wanted.key)
     raise ArgumentError(
-        f"the layout of the state is not {'that of ' + layout.kind if layout else 'known'}: its keys are "
-        f"{', '.join(keys) or 'none'}{more}; {parts}{'; ' if parts else ''}expected {known}"
+        "no EMA was found in the checkpoint, because its format is not "
+        f"{'that of ' + layout.kind if layout else 'known'}: its keys are {', '.join(keys) or 'none'}{more}; "
+        f"{parts}{'; ' if parts else ''}emad can read {known}"
     )
 
 
@@ -350,8 +350,7 @@ def _load_path(path: Path, wanted: _Wanted) -> Loaded:
     if path.is_dir():
         if wanted.layout is not None and wanted.layout.kind != "diffusers":
             raise ArgumentError(
-                f"'{path}' is a directory, but a checkpoint of the kind {wanted.kind} is a file: pass the checkpoint "
-                "file"
+                f"'{path}' is a directory, but kind={wanted.kind!r} needs a file: pass the checkpoint file"
             )
         return _load_folder(path, wanted.strip)
     files = weight_files.whole(path)
@@ -510,7 +509,7 @@ def _load_trusted(path: Path, options: Dict[str, Any]) -> Any:
         ) from error
     except (pickle.UnpicklingError, RuntimeError, EOFError, LookupError, ValueError) as error:  # an empty file, a text
         raise ArgumentError(
-            f"'{path}' is not a file of torch.save, or damaged: {error}. Check the path, or download or save the file "
+            f"'{path}' is not a torch.save file, or is damaged: {error}. Check the path, or download or save the file "
             "again"
         ) from error
 

@@ -614,8 +614,8 @@ def _check_private_uses() -> None:
         )
     if not hasattr(Trainer, "_load_from_checkpoint"):
         warn(
-            f"with transformers {__version__}, resuming may mistake a checkpoint's directory '{_FOLDER}' for another "
-            "PEFT adapter. If that happens, upgrade emad or use an earlier transformers",
+            f"with transformers {__version__}, resuming a PEFT model may load the checkpoint's EMA (directory "
+            f"'{_FOLDER}') as another adapter. If you use PEFT, upgrade emad or use an earlier transformers",
             UsageWarning,
         )
     if STEP not in rewrite_logs({_Tag(STEP): 0}):

@@ -101,9 +101,8 @@ class Meeting:
         except RuntimeError as error:
             raise RuntimeError(
                 "the EMA needs all ranks, and PyTorch has given up waiting for "
-                f"{_named(lambda: self._missing_at(call))}. If a host is lost, restart the training without it "
-                "(torchrun does so with --max-restarts). If it is only slow, raise the timeout of "
-                f"init_process_group. PyTorch's error: {error}"
+                f"{_named(lambda: self._missing_at(call))}. Check that every rank is running and makes this call. If "
+                f"one is only slow, raise the timeout of init_process_group. PyTorch's error: {error}"
             ) from error
 
     def await_all(self, what: str, step: int, seconds: float, is_renewed: bool = True) -> None:

@@ -61,8 +61,8 @@ def placement_of(module: Any) -> Placement:
     for name, tensor in tensors.items():
         if not tensor.is_contiguous() or sum(math.prod(part.box.extent) for part in placement[name]) != tensor.numel():
             raise TypeError(
-                f"emad cannot tell which part of '{name}' this rank holds, because the model's sharded_state_dict() "
-                "does not cover all elements of that tensor"
+                f"emad cannot tell which part of '{name}' this rank holds, so it cannot average the model. Make sure "
+                "that the tensor is contiguous, and that the model's sharded_state_dict() covers all its elements"
             )
     return placement
 

@@ -81,7 +81,10 @@ def load(
     unreadable = [canonical_name(one.name) for one in Places(unwrap(module)).left_out if is_unreadable(one.raw())]
     if strict and (surplus := unknown - keys - set(unreadable)):
         name = min(surplus)
-        raise ManifestError(f"tensor '{name}' is in the EMA, but not in the module; pass strict=False to skip it")
+        raise ManifestError(
+            f"tensor '{name}' is in the EMA, but not in the module: check that this is the model that was trained, "
+            "or pass strict=False to skip the tensor"
+        )
     lacks = json.loads(metadata.get("emad.attributes") or "{}").get(LACKS, {})
     if strict and (absent := sorted(unknown & keys)):
         first = held.get(absent[0]) or held[by_key(held)[absent[0]][0][0]]

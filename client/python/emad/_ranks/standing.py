@@ -35,9 +35,8 @@ def warn_differences(model: str, parts: Sequence[Standing]) -> None:
     for part in parts:
         if any(abs(a - b) > _APART for a, b in zip(part.steps, oldest.steps)):
             warn(
-                f"'{model}': the shard at {part.node} covers fewer updates than the EMA's other shards: its daemon "
-                f"lost that shard, and has averaged only {part.updates} updates since. The difference fades as "
-                "training continues"
+                f"'{model}': the shard at {part.node} covers fewer updates than the rest of the EMA: it was lost, "
+                f"and restarted {part.updates} updates ago. The difference fades as training continues"
             )
         if part.step < latest:
             warn(

@@ -76,7 +76,7 @@ static void differences_say(const struct config *before, const struct config *af
 	    memcmp(before->defaults, after->defaults, sizeof before->defaults) != 0) {
 		snprintf(text, sizeof text,
 		         "there are now %" PRIu32 " [model PATTERN] sections (%" PRIu32 " before); they apply to "
-		         "models that register from now on",
+		         "models that start training from now on",
 		         after->settings.default_count, before->settings.default_count);
 		daemon_log_say(daemon_log, EVENT_NOTICE, text);
 		changed++;
@@ -170,7 +170,7 @@ static void reconfigure(struct daemon *daemon, struct reading *reading)
 		network_files_free(network);
 		free(config);
 		outcome_say(&daemon->daemon_log, EVENT_ERROR,
-		            "the configuration was not reloaded: not enough memory for connections-max");
+		            "the configuration was not reloaded: not enough memory for connections-max; lower it");
 		return;
 	}
 	daemon->daemon_log.severity_max = (enum event_severity)config->log_level;

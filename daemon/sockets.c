@@ -153,8 +153,9 @@ static int transport_begin(struct daemon *daemon, struct reason *reason)
 	if (code)
 		return code;
 	code = transport_start(&options, &daemon->transport);
-	return code ? reason_set(reason, code, "cannot create the threads for sockets: %s (see connections-max= and the "
-	                         "limits on tasks and memory)", status_text(code)) : 0;
+	return code ? reason_set(reason, code,
+	                         "cannot create the threads for sockets: %s. Free some memory, raise the thread "
+	                         "limit (ulimit -u), or lower connections-max=", status_text(code)) : 0;
 }
 
 static int start(struct daemon *daemon, struct reason *reason)
@@ -220,8 +221,8 @@ void sockets_open(struct daemon *daemon)
 		           "%s to recover every model from its checkpoints. The checkpoints are unchanged: %s, and "
 		           "restart the daemon",
 		           daemon->error == -ENOMEM ? "not enough memory" : "too few file descriptors",
-		           daemon->error == -ENOMEM ? "free some memory" : "raise LimitNOFILE= of the unit (in a shell ulimit "
-		                                                  "-Hn)");
+		           daemon->error == -ENOMEM ? "free some memory" : "raise the limit on open files (ulimit "
+		                                                           "-Hn, or systemd's LimitNOFILE=)");
 	deadline_sockets(true);
 	if (!daemon->error)
 		daemon->error = start(daemon, daemon->reason);

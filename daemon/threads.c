@@ -143,9 +143,9 @@ static int notifier_start(struct daemon *daemon, struct reason *reason)
 	if (!daemon->segments_dir[0] && systemd_lacks_store())
 		daemon_log_say(
 			&daemon->daemon_log, EVENT_WARNING,
-			"a crash or a restart of the daemon loses all EMA updates since the last checkpoint, because "
-			"the service manager offers no fd store to keep its memory. Set FileDescriptorStoreMax= in a "
-			"systemd unit, or use --segments-dir");
+			"a crash or a restart of the daemon loses all EMA updates since the last checkpoint. To keep "
+			"them, set FileDescriptorStoreMax=16384 in its systemd unit, or use --segments-dir "
+			"/dev/shm/emad");
 	return code ? reason_set(reason, code, "cannot create the thread that notifies systemd: %s: %s", strerror(-code), thread_room_hint()) : 0;
 }
 
@@ -210,8 +210,8 @@ int threads_recover_memory(struct daemon *daemon, struct reason *reason)
 		return code;
 	if (found.count > 0) {
 		snprintf(text, sizeof text,
-		         "found %" PRIu32 " shared memory segments of the previous daemon (%.1f MiB): %" PRIu32 " "
-		         "kept by the service manager, %" PRIu32 " files%s%s",
+		         "recovering EMAs: found %" PRIu32 " shared memory segments of the previous daemon (%.1f "
+		         "MiB): %" PRIu32 " kept by the service manager, %" PRIu32 " files%s%s",
 		         found.count, (double)found.bytes / 1048576.0,
 		         found.count - found.file_count, found.file_count, daemon->segments_dir[0] ? " in " : "",
 		         daemon->segments_dir);

@@ -127,9 +127,9 @@ static int header_prepare(struct image *image, const struct manifest *manifest, 
 	bytes = HEADER_SIZE_BYTES + whole.used;
 	if (metadata_capacity > HEADER_BYTES_MAX || bytes + metadata_capacity > HEADER_BYTES_MAX - IMAGE_PAGE_BYTES)
 		return reason_set(reason, STATUS_ELIMIT,
-		                  "the safetensors header for %u tensors is too large: %" PRIu64 " bytes plus %zu "
-		                  "for metadata, at most %d are allowed: use fewer tensors or shorter names",
-		                  image->tensor_count, bytes, metadata_capacity, HEADER_BYTES_MAX - IMAGE_PAGE_BYTES);
+		                  "the safetensors header for %u tensors is too large (at most %d bytes): use fewer "
+		                  "tensors or shorter names",
+		                  image->tensor_count, HEADER_BYTES_MAX - IMAGE_PAGE_BYTES);
 	image->header = malloc(writer.used);
 	if (!image->header)
 		return -ENOMEM;
@@ -159,7 +159,8 @@ int image_create(const struct manifest *manifest, const struct profile *profile,
 	tensors_order(image, manifest, profile, keys);
 	if (image->tensor_count == 0) {
 		code = reason_set(reason, STATUS_EPROFILE,
-		                  "the EMA would be empty: profile '%s' holds none of the %u tensors: its %s%s %s",
+		                  "the EMA would be empty: profile '%s' holds none of the %u tensors, because its "
+		                  "%s%s %s. Change the EMA's settings to keep at least one",
 		                  profile->name,
 		                  manifest->tensor_count, profile->rule_count > 0 ? "rules and its schedule " : "schedule ",
 		                  profile->schedule.kind->name,

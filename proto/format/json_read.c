@@ -281,8 +281,9 @@ static int string_too_long(const struct json_read *reader, const char *raw, size
                            struct reason *reason)
 {
 	return reason_set(reason, STATUS_ECORRUPT,
-	                  "the file is damaged, or exceeds what emad can read: the string at byte %zu of the header "
-	                  "has %zu bytes, at most %zu are allowed here",
+	                  "the file is damaged, or has a name or text too long for emad (the string at byte %zu of "
+	                  "the header has %zu bytes, at most %zu are allowed): download it again, or shorten that "
+	                  "text",
 	                  (size_t)(raw - reader->begin), raw_bytes, bytes_max);
 }
 

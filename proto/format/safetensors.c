@@ -68,7 +68,7 @@ static const struct other_kind {
 	{"<", "a web page"},
 	{"\x1f\x8b", "compressed: 'gunzip' unpacks it"},
 	{"\x28\xb5\x2f\xfd", "compressed: 'unzstd' unpacks it"},
-	{"\x89HDF", "an HDF5 file, probably from Keras"},
+	{"\x89HDF", "an HDF5 file, probably from Keras: save the weights as safetensors first"},
 	{"GGUF", "a GGUF file"},
 	{"PK\3\4", "a zip archive, probably from torch.save" AS_SAFETENSORS},
 	{"\x80\2", "a pickle, probably from torch.save" AS_SAFETENSORS},
@@ -195,8 +195,9 @@ static int numbers_parse(struct json_read *reader, uint64_t *ret_numbers, uint32
 		do {
 			if (count == number_max)
 				return reason_set(reason, STATUS_ECORRUPT,
-				                  "the file is damaged, or exceeds what emad can read: the header "
-				                  "has more than %u numbers in the array at byte %zu",
+				                  "the file is damaged, or a tensor has too many dimensions for emad "
+				                  "(more than %u numbers in the array at byte %zu): download it "
+				                  "again, or reshape the tensor",
 				                  number_max,
 				                  json_read_offset(reader));
 			code = json_read_number(reader, &ret_numbers[count++], reason);

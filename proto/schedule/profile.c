@@ -200,7 +200,7 @@ static int rule_parse(const char *text, size_t bytes, const struct profile *prof
 	if (bytes == 0)
 		return reason_set(
 			reason, STATUS_ESCHEDULE,
-			"profile '%s', rule %u is empty; write name=schedule;ACTION=PATTERN, no ';' at the end",
+			"profile '%s', rule %u is empty; remove the extra ';'",
 			place.profile, place.rule);
 	if (!equals)
 		return reason_set(

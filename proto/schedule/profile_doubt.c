@@ -79,7 +79,7 @@ static bool rule_is_hidden(const struct profile *profile, uint32_t rule, struct 
 		else
 			reason_set(ret_why, 0,
 			           "%s: rule %u (%.40s) is never used, because rule %u (%.40s) matches all its "
-			           "tensors: put it first",
+			           "tensors: swap the two rules",
 			           profile->name, rule + 1, hidden->pattern, i + 1, before->pattern);
 		return true;
 	}

@@ -63,7 +63,7 @@ static int key_scale(const struct schedule *schedule, const struct schedule_key 
 	number_format(key->maximum, maximum);
 	return reason_set(reason, STATUS_ESCHEDULE,
 			  "cannot scale the EMA to this batch size: %s=%s of schedule '%s' would have to be %s, "
-			  "which is outside [%s, %s]. Change the batch size less, or set that value yourself",
+			  "which is outside [%s, %s]. Set that value yourself",
 			  key->name, before, schedule->kind->name, after, minimum, maximum);
 }
 

@@ -181,7 +181,8 @@ static int fail_name(const char *name, struct reason *reason)
 	for (size_t i = 0; i < kind_count; i++)
 		suggestion_list(&suggestion, name, kinds[i].name);
 	if (name[0] == '\0')
-		return reason_set(reason, STATUS_ESCHEDULE, "the schedule has no name; known: %s", suggestion.list);
+		return reason_set(reason, STATUS_ESCHEDULE,
+		                  "the schedule has no name; start it with one of: %s", suggestion.list);
 	return reason_set(reason, STATUS_ESCHEDULE, "schedule '%.*s' is unknown;%s known: %s",
 			  WORD_BYTES_MAX, name, nearest_hint(suggestion.nearest).text, suggestion.list);
 }

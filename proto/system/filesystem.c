@@ -324,10 +324,10 @@ void filesystem_describe(const struct filesystem *filesystem, char *text, size_t
 	/* In the order of enum filesystem_lack. */
 	static const char *const phrases[] = {
 		"cannot synchronise directories, so a power cut may undo the newest checkpoint",
-		"does not support locks, so a daemon of an earlier release could write to it at the same time",
-		"has locks for one node only, so a daemon of an earlier release on another node could write to it too",
-		"cannot exchange two directories atomically, so emad uses several renames",
-		"does not report the real owners of files",
+		"does not support locks, so do not let an older emad release use it at the same time",
+		"has locks for one node only, so do not let an older emad release use it from another node",
+		"cannot exchange two directories atomically, which emad works around",
+		"does not report the real owners of files, which emad works around",
 	};
 	size_t used = 0;
 

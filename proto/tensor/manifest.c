@@ -81,9 +81,9 @@ static int tensor_check(struct tensor *tensor, const char *name, size_t name_byt
 		return code;
 	if ((unsigned)tensor->dtype >= DTYPE_COUNT)
 		return reason_set(reason, STATUS_EMANIFEST,
-				  "tensor '%.*s': dtype number %u is unknown (the highest valid number is %d): the "
-				  "client may be newer than the daemon",
-		                  sentence_name_bytes(ret_name), ret_name, (unsigned)tensor->dtype, DTYPE_COUNT - 1);
+				  "tensor '%.*s': dtype number %u is unknown; use the same emad release for the "
+				  "client and the daemon",
+		                  sentence_name_bytes(ret_name), ret_name, (unsigned)tensor->dtype);
 	code = shape_elements(tensor->extents, tensor->dimension_count, tensor->dtype, &tensor->element_count);
 	if (code)
 		return reason_set(reason, STATUS_EMANIFEST,
@@ -253,10 +253,10 @@ static int stage_lay_out(struct manifest *manifest, struct reason *reason)
 		total += piece->element_count * dtype_bytes(dtype);
 		if (total > INT64_MAX)
 			return reason_set(reason, STATUS_EMANIFEST,
-			                  "the model is too large: up to tensor '%.*s' it has %" PRIu64 " bytes, "
-			                  "and the limit is %" PRId64 "; check the tensors' shapes",
+			                  "the model is too large: tensor '%.*s' takes it over the limit of "
+			                  "%" PRId64 " bytes; check the tensors' shapes",
 			                  sentence_name_bytes(manifest->tensors[piece->tensor].name),
-			                  manifest->tensors[piece->tensor].name, total, INT64_MAX);
+			                  manifest->tensors[piece->tensor].name, INT64_MAX);
 	}
 	total = 0;
 	for (uint64_t width = sizeof(uint64_t); width > 0; width /= 2) {
@@ -316,7 +316,8 @@ static int tensor_compare(const struct tensor *here, const struct tensor *model,
 		                  name_bytes, name, here->is_buffer ? "buffer" : "parameter",
 		                  model->is_buffer ? "buffer" : "parameter");
 	if (here->is_marked != model->is_marked)
-		return reason_set(reason, STATUS_EMANIFEST, "tensor %u '%.*s' is selected by the pattern @marked %s",
+		return reason_set(reason, STATUS_EMANIFEST,
+		                  "tensor %u '%.*s' is selected for a separate EMA rule (@marked) %s",
 		                  index, name_bytes, name,
 		                  here->is_marked ? "in this model, but not in the stored run"
 		                                  : "in the stored run, but not in this model");

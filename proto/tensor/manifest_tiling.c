@@ -127,8 +127,8 @@ static int overlap_report(const struct box *a, const struct box *b, const struct
 		                  sentence_name_bytes(tensor->name), tensor->name, low->rank);
 	return reason_set(
 		reason, STATUS_EMANIFEST,
-		"tensor '%.*s': the shards of ranks %u and %u overlap (shape %s at offset %s, and shape %s at offset "
-		"%s); fix the sharding, so that only one rank sends each element",
+		"tensor '%.*s': the shards of ranks %u and %u overlap. Fix the sharding, so that only one rank sends "
+		"each element (shape %s at offset %s, and shape %s at offset %s)",
 		sentence_name_bytes(tensor->name), tensor->name, low->rank, high->rank,
 		sentence_shape(low->piece->extents, tensor->dimension_count).text,
 		sentence_shape(low->piece->offsets, tensor->dimension_count).text,

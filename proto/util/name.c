@@ -104,7 +104,9 @@ static int path_refuse(const char *what, const char *name, size_t bytes, struct 
 		}
 		begin = end + 1;
 	}
-	return reason_set(reason, STATUS_ENAME, "%s name '%s' is not allowed, because a name is not a path; try '%s'",
+	return reason_set(reason, STATUS_ENAME,
+	                  "%s name '%s' is not allowed, because it has an extra '/', or '.' or '..' as in a path; "
+	                  "try '%s'",
 	                  what, name_show(name, bytes).text, used > 0 ? name_show(better, used - 1).text : "ema");
 }
 

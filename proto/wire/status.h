@@ -16,7 +16,7 @@
 /* X(NAME, number, name on the wire, text) */
 #define STATUS_CODES(X)                                                                                               \
 	X(EPROTOCOL, -10001, "protocol", "the bytes received are not a valid message")                                \
-	X(EVERSION, -10002, "version", "the other side speaks another protocol version")                              \
+	X(EVERSION, -10002, "version", "incompatible emad releases; use the same one everywhere")                     \
 	X(ELIMIT, -10003, "limit", "a limit was exceeded")                                                            \
 	X(ENAME, -10004, "name", "the name is not allowed")                                                           \
 	X(EMANIFEST, -10005, "manifest", "the tensors do not match")                                                  \
@@ -24,20 +24,20 @@
 	X(ENOMODEL, -10007, "no-model", "no such model")                                                              \
 	X(ENOPROFILE, -10008, "no-profile", "no such profile")                                                        \
 	X(EEXISTS, -10009, "exists", "the model exists already")                                                      \
-	X(EFENCED, -10010, "fenced", "a newer registration has taken over")                                           \
+	X(EFENCED, -10010, "fenced", "a newer job has taken over this model name")                                    \
 	X(EAWAY, -10011, "away", "the daemon cannot be reached")                                                      \
 	X(ETIMEOUT, -10012, "timeout", "the deadline passed")                                                         \
-	X(EBUSY, -10013, "busy", "no room until earlier work is done")                                                \
-	X(EREVOKED, -10014, "revoked", "the view was revoked by the daemon")                                          \
-	X(EFORKED, -10015, "forked", "this handle belongs to the parent process")                                     \
+	X(EBUSY, -10013, "busy", "the daemon is busy; try again later")                                               \
+	X(EREVOKED, -10014, "revoked", "the EMA version being read has expired; open it again")                       \
+	X(EFORKED, -10015, "forked", "a forked child cannot use emad; use spawn instead")                             \
 	X(EMEMORY, -10016, "memory", "not enough memory")                                                             \
 	X(ECORRUPT, -10017, "corrupt", "the data are damaged")                                                        \
 	X(EARGUMENT, -10018, "argument", "an argument is not valid")                                                  \
 	X(ESHUTDOWN, -10019, "shutdown", "the daemon is shutting down")                                               \
 	X(ENOVERSION, -10020, "no-version", "the model has no averaged version yet")                                  \
-	X(EPROFILE, -10021, "profile", "the profiles do not match")                                                   \
-	X(EREFUSED, -10022, "refused", "a push was refused")                                                      \
-	X(EINTERNAL, -10023, "internal", "a fault inside emad")
+	X(EPROFILE, -10021, "profile", "the EMA settings are invalid or do not match")                                \
+	X(EREFUSED, -10022, "refused", "an EMA update was refused")                                                   \
+	X(EINTERNAL, -10023, "internal", "an internal error in emad; please report it")
 
 enum status {
 	STATUS_OK = 0,

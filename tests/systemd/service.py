@@ -155,7 +155,7 @@ def were_handed_back(host, count):
     told = [entry["MESSAGE"] for entry in entries(host, "--grep", "segments of the previous daemon")]
     return (
         told
-        and told[-1].startswith(f"found {count} shared memory segments of the previous daemon (")
+        and told[-1].startswith(f"recovering EMAs: found {count} shared memory segments of the previous daemon (")
         and told[-1].endswith(f": {count} kept by the service manager, 0 files")
     )
 
@@ -309,7 +309,7 @@ def works_without_the_variables_that_systemd_239_lacks(host):
 
 
 def a_missing_or_full_fd_store_is_logged(host):
-    for count, message in ((0, "offers no fd store"), (2, "can keep no more files")):
+    for count, message in ((0, "loses all EMA updates"), (2, "can keep no more files")):
         override(host, f"FileDescriptorStoreMax={count}", "StandardError=truncate:/run/emad.log")
         if count:
             train(host, "run/unstored", 5)

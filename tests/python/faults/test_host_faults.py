@@ -284,7 +284,7 @@ def test_a_daemon_without_room_for_its_threads_says_so(theirs):
         if "serves at" in said:
             break
         started.wait(timeout=WAIT_SECONDS)
-        assert started.returncode == 71 and ("thread limit" in said or "limits on tasks" in said), (tasks, started.returncode, said)
+        assert started.returncode == 71 and "raise the thread limit" in said, (tasks, started.returncode, said)
     # With just enough tasks the daemon works, and ends as it should.
     with emad.Client(f"ipc://{theirs}/run/emad.sock") as client:
         reference = Reference()
@@ -537,7 +537,7 @@ def limited(limit):
 @pytest.mark.parametrize(
     "under, says",
     [
-        (["strace", "-D", "-f", "-qq", "-o", "/dev/null", "-e", "inject=memfd_create:error=EPERM"], "forbids memfd_create"),
+        (["strace", "-D", "-f", "-qq", "-o", "/dev/null", "-e", "inject=memfd_create:error=EPERM"], "forbids memfd"),
         (limited("-f 8"), "ulimit -f"),
         (["unshare", "-m", "sh", "-c", 'mount -t tmpfs none /proc; exec "$@"', "sh"], "/proc is missing"),
     ],

@@ -577,19 +577,22 @@ static const struct {
 	{2,
          2,
          {{0, {0, 0}, {8, 6}}, {1, {7, 5}, {1, 1}}},
-         "tensor 'w': the shards of ranks 0 and 1 overlap (shape [8,6] at offset [0,0], and shape [1,1] at offset "
-         "[7,5]); fix the sharding, so that only one rank sends each element"},
+         "tensor 'w': the shards of ranks 0 and 1 overlap. Fix the sharding, so that only one rank "
+	 "sends each element (shape [8,6] at offset [0,0], and shape [1,1] at offset "
+         "[7,5])"},
 	{2,
          2,
          {{0, {0, 0}, {8, 6}}, {1, {0, 0}, {8, 6}}},
-         "tensor 'w': the shards of ranks 0 and 1 overlap (shape [8,6] at offset [0,0], and shape [8,6] at offset "
-         "[0,0]); fix the sharding, so that only one rank sends each element"},
+         "tensor 'w': the shards of ranks 0 and 1 overlap. Fix the sharding, so that only one rank "
+	 "sends each element (shape [8,6] at offset [0,0], and shape [8,6] at offset "
+         "[0,0])"},
 	/* As many elements as the tensor has, but some twice and some not at all. */
 	{2,
          2,
          {{1, {0, 0}, {4, 6}}, {0, {3, 0}, {4, 6}}},
-         "tensor 'w': the shards of ranks 0 and 1 overlap (shape [4,6] at offset [3,0], and shape [4,6] at offset "
-         "[0,0]); fix the sharding, so that only one rank sends each element"},
+         "tensor 'w': the shards of ranks 0 and 1 overlap. Fix the sharding, so that only one rank "
+	 "sends each element (shape [4,6] at offset [3,0], and shape [4,6] at offset "
+         "[0,0])"},
 	{1, 2, {{0, {0, 0}, {8, 6}}, {0, {1, 1}, {1, 1}}}, "tensor 'w': the shards of rank 0 overlap; check their "
 	                                                   "offsets and sizes, so that each element is sent only once"},
 };
@@ -616,8 +619,9 @@ START_TEST(a_scalar_has_one_owner)
 	ck_assert_int_eq(manifest_tiling_check((const struct manifest *const *)ranks, 1, NULL), 0);
 	ck_assert_int_eq(manifest_tiling_check((const struct manifest *const *)ranks, 2, &reason), STATUS_EMANIFEST);
 	ck_assert_str_eq(reason.text,
-	                 "tensor 'scale': the shards of ranks 0 and 1 overlap (shape [] at offset [], and shape "
-	                 "[] at offset []); fix the sharding, so that only one rank sends each element");
+	                 "tensor 'scale': the shards of ranks 0 and 1 overlap. Fix the sharding, so that only one rank "
+	                 "sends each element (shape [] at offset [], and shape "
+	                 "[] at offset [])");
 	manifest_destroy(ranks[0]);
 	manifest_destroy(ranks[1]);
 }

@@ -231,7 +231,7 @@ static const struct bad_case bad_cases[] = {
 	{T("ema=" LONG_64 LONG_64 LONG_64 LONG_64 "4"), STATUS_ESCHEDULE, "257 bytes"},
 	{T("ema=yolo;"), STATUS_ESCHEDULE, "profile 'ema', rule 1 is empty"},
 	{T("ema=yolo;copy=a;"), STATUS_ESCHEDULE, "profile 'ema', rule 2 is empty"},
-	{T("ema=yolo;;copy=a"), STATUS_ESCHEDULE, "no ';' at the end"},
+	{T("ema=yolo;;copy=a"), STATUS_ESCHEDULE, "remove the extra ';'"},
 	{T("ema=yolo;copy"), STATUS_ESCHEDULE, "rule 1: 'copy' has no '='; write ACTION=PATTERN"},
 	{T("ema=yolo;copy="), STATUS_ESCHEDULE, "rule 1 has no pattern"},
 	{T("ema=yolo;=a"), STATUS_ESCHEDULE, "action '' is unknown"},

@@ -11,7 +11,9 @@
 static const struct {
 	const char *profile, *why;
 } doubtful[] = {
-	{ "ema=yolo;copy=*.bias;drop=*.bias", "ema: rule 2 (*.bias) is never used, because rule 1 (*.bias) matches all its tensors: put it first" },
+	{ "ema=yolo;copy=*.bias;drop=*.bias",
+	  "ema: rule 2 (*.bias) is never used, because rule 1 (*.bias) matches all its "
+	  "tensors: swap the two rules" },
 	{ "ema=yolo;freeze=head.*;copy=*;drop=fc.*", "rule 3 (fc.*) is never used, because rule 2 (*)" },
 	{ "ema=yolo;average@0.9=*.bias;average@0.99=*.bias", "rule 2 (*.bias) is never used" },
 	{ "ema=yolo;average=*;copy=*", "integer" },

@@ -170,7 +170,7 @@ START_TEST(unknown_names_are_answered_with_the_nearest_and_all)
 	               "linear, cosine, optax, paddle, bema",
 	               true);
 	assert_refused("Tim:decay=1", "did you mean 'timm'?", false);
-	assert_refused("", "the schedule has no name; known: constant, ", false);
+	assert_refused("", "the schedule has no name; start it with one of: constant, ", false);
 	assert_refused(":decay=0.5", "the schedule has no name", false);
 	assert_refused("yolo:taw=5",
 	               "schedule 'yolo' has no key 'taw'; did you mean 'tau'? known: decay, tau, updates, form, "

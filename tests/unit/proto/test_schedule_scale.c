@@ -93,7 +93,7 @@ START_TEST(a_value_that_would_leave_its_range_is_refused)
 	ck_assert_int_eq(schedule_scale_batch(&schedule, 8, &scaled, &reason), STATUS_ESCHEDULE);
 	ck_assert_str_eq(reason.text,
 			 "cannot scale the EMA to this batch size: total=2 of schedule 'linear' would have to be 0, "
-			 "which is outside [1, 9e+15]. Change the batch size less, or set that value yourself");
+			 "which is outside [1, 9e+15]. Set that value yourself");
 	ck_assert_ptr_null(scaled.kind);
 	schedule = parsed("timm:warmup=1,power=0.01");
 	ck_assert_int_eq(schedule_scale_batch(&schedule, 8, &scaled, &reason), STATUS_ESCHEDULE);

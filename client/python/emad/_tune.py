@@ -312,8 +312,8 @@ class _Evaluator:
 
 def _title(std: float, info: CTuneInfo) -> str:
     if any(trial.std == std for trial in info.trials[: info.trial_count]):
-        return f"std {std:g} again"
-    return f"trial {info.trial_count + 1}/{info.trial_count_max}, std {std:g}"
+        return f"relative EMA length {std:g} again"
+    return f"trial {info.trial_count + 1}/{info.trial_count_max}, relative EMA length {std:g}"
 
 
 def _own_trial(

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 import torch
 from conftest import in_time
+from dynamo import CAN_COMPILE
 from emad.torch import AveragedModel, ModelEMA, ModelEmaV3, ema
 from models import WithBuffers, assert_close, assert_same, change
 from torch.optim import swa_utils
@@ -132,7 +133,7 @@ def test_an_average_that_began_with_averaged_buffers_goes_on_with_them(
         assert averaged.report.startswith("ema: 8 averaged, 1 copied")
 
 
-@pytest.mark.skipif(not hasattr(torch, "compile"), reason="this torch has no compile")
+@pytest.mark.skipif(not CAN_COMPILE, reason="this torch has no compile")
 @pytest.mark.parametrize(("kind", "update"), [(AveragedModel, "update_parameters"), (ModelEmaV3, "update")])
 def test_an_average_may_be_compiled(
     client: Any, name: str, model: WithBuffers, kind: Callable[..., Any], update: str
@@ -174,7 +175,7 @@ READS: dict[str, tuple[type, Callable[..., torch.Tensor]]] = {
 }
 
 
-@pytest.mark.skipif(not hasattr(torch, "compile"), reason="this torch has no compile")
+@pytest.mark.skipif(not CAN_COMPILE, reason="this torch has no compile")
 @pytest.mark.parametrize("way", READS)
 def test_a_compiled_step_may_read_the_average(client: Any, name: str, model: WithBuffers, way: str) -> None:
     kind, read = READS[way]

@@ -16,6 +16,7 @@ import emad.torch
 import pytest
 import torch
 import torchscript
+from dynamo import CAN_COMPILE
 from torch import nn
 from torch.optim import swa_utils
 
@@ -251,7 +252,7 @@ def test_a_training_with_a_teacher_goes_on_without_the_daemon(own_daemon: Any, n
             kind.take(ema)
 
 
-@pytest.mark.skipif(not hasattr(torch, "compile"), reason="this torch has no compile")
+@pytest.mark.skipif(not CAN_COMPILE, reason="this torch has no compile")
 @pytest.mark.long
 def test_a_held_module_may_be_compiled(client: Any, name: str, kind: Kind) -> None:
     model, x = nn.Sequential(nn.Linear(3, 3), nn.ReLU()), torch.randn(2, 3)

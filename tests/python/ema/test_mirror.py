@@ -15,6 +15,7 @@ import numpy as np
 import pytest
 import torch
 import torchscript
+from dynamo import CAN_COMPILE
 from torch import nn
 from torch.nn.utils import prune
 from torch.utils._python_dispatch import TorchDispatchMode
@@ -114,7 +115,7 @@ MODELS = {
     "spectral_norm": lambda *sizes: nn.utils.spectral_norm(nn.Linear(*sizes)),
     "pruned": lambda *sizes: prune.l1_unstructured(nn.Linear(*sizes), "weight", 0.5),
 }
-if hasattr(torch, "compile"):  # not in Debian's
+if CAN_COMPILE:
     MODELS["wraps a compiled part"] = Wrapper
 
 
@@ -162,7 +163,7 @@ def enclose(model):
 
 
 CHANGES = {"decorated": decorate, "enclosed": enclose}
-if hasattr(nn.Module, "compile"):  # not in Debian's
+if CAN_COMPILE:
     CHANGES["compiled"] = lambda model: model.compile(backend="eager")
     CHANGES["compiled forward"] = lambda model: setattr(model, "forward", torch.compile(model.forward, backend="eager"))
 

@@ -5,6 +5,7 @@ import warnings
 
 import pytest
 import torch
+from dynamo import CAN_COMPILE
 from torch import nn
 
 
@@ -127,7 +128,7 @@ def meta_initialized():
 
 
 def with_compiled_layer():
-    return nn.Sequential(linear(), torch.compile(linear(), backend="eager") if hasattr(torch, "compile") else linear())
+    return nn.Sequential(linear(), torch.compile(linear(), backend="eager") if CAN_COMPILE else linear())
 
 
 def shared_layer():

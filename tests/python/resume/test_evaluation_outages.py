@@ -48,7 +48,7 @@ class Site:
     def interrupt(self):
         if "cut" in self.outage:
             self.proxy.cut()
-            self.daemon.logged("is restored")
+            self.daemon.logged("is restored, at step")
         else:
             self.client.checkpoint("net")
             self.restart()

@@ -152,7 +152,7 @@ int emad_seed(struct emad_trainer *trainer, const struct emad_seed_options *opti
 
 	if (code == 0 && (!options || !options->profile))
 		code = reason_set(&reason, STATUS_EARGUMENT,
-		                  "cannot load values into the EMA: set options->profile to the EMA's name");
+		                  "options->profile is missing: name the model's EMA to load into, usually \"ema\"");
 	if (code == 0 && options->dtype != EMAD_DTYPE_KEPT && options->dtype != EMAD_AS_F32 && options->dtype != EMAD_AS_F64)
 		code = reason_set(&reason, STATUS_EARGUMENT,
 		                  "the dtype of loaded EMA values must be EMAD_DTYPE_KEPT, EMAD_AS_F32 or EMAD_AS_F64");

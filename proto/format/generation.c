@@ -137,7 +137,7 @@ bool generation_text_check(const char *text, size_t text_bytes)
 
 static int corrupt(struct reason *reason, const char *what)
 {
-	return reason_set(reason, STATUS_ECORRUPT, "its manifest.json is damaged: '%s' is missing or not valid", what);
+	return reason_set(reason, STATUS_ECORRUPT, "its manifest.json is damaged: it has no valid %s", what);
 }
 
 static int checksum_read(struct json_read *reader, uint64_t *ret_checksum, struct reason *reason)

@@ -63,7 +63,7 @@ static int numbers_read(const char *path, bool removes, uint64_t **ret_numbers, 
 	struct dirent **entries;
 	const int entry_count = scandir(path, &entries, NULL, alphasort);
 	uint64_t *numbers = calloc((size_t)(entry_count < 0 ? 0 : entry_count) + 1, sizeof(*numbers));
-	int code = entry_count < 0 ? published_errno(path, "look", reason) : numbers ? 0 : -ENOMEM;
+	int code = entry_count < 0 ? published_errno(path, "list the files", reason) : numbers ? 0 : -ENOMEM;
 
 	*ret_count = 0;
 	for (int i = 0; i < entry_count; i++) {
@@ -117,7 +117,7 @@ int published_open(const char *path, struct published *ret_published, struct rea
 
 	if (mkdir(path, 0777) < 0 && errno != EEXIST)
 		return errno == ENOENT ? reason_set(reason, -ENOENT, "cannot create '%s': its parent directory does not exist", path)
-		                       : published_errno(path, "create or read the directory", reason);
+		                       : published_errno(path, "create files", reason);
 	folder = open(path, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
 	published.lock = folder < 0 ? -1 : openat(folder, LOCK, O_RDWR | O_CREAT | O_CLOEXEC, 0666);
 	if (published.lock < 0)

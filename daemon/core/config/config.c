@@ -69,11 +69,10 @@ const struct config_key config_keys[] = {
 	  "the limit is at most 7168, and a low LimitNOFILE= reduces it." },
 	{ "limits", "connections-max", CONFIG_COUNT, AT(connection_count_max), "2048", 1, 65535, NULL, true,
 	  "Maximum number of connections to each of the daemon's two sockets. A low LimitNOFILE= reduces it: see "
-	  "'emactl "
-	  "status'. Lowering it closes no connection. One user or token may use half of what the others leave free. "
-	  "Remote clients together may use three quarters of the limit. Clients without a token count as one user, "
-	  "and local administrators are exempt. The same shares "
-	  "apply to waiting-max, waiting-memory-max, receiving-max and replies-max." },
+	  "'emactl status'. Lowering it closes no connection. One user or token may use half of what the others leave "
+	  "free. Remote clients together may use three quarters of the limit. Clients without a token count as one "
+	  "user, and local administrators are exempt. The same shares apply to waiting-max, "
+	  "waiting-memory-max, receiving-max and replies-max." },
 	{ "limits", "waiting-max", CONFIG_COUNT, AT(settings.waiting_count_max), "8192", 1, 1000000, NULL, true,
 	  "Maximum number of blocked requests, such as readers that wait for a step." },
 	{ "limits", "waiting-memory-max", CONFIG_BYTES, AT(settings.waiting_bytes_max), "512M", MEBI, TEBI, NULL, true,
@@ -142,8 +141,8 @@ const struct config_key config_keys[] = {
 	  "A file whose first line is the token that every HTTP request must have, except /healthz and /readyz. A "
 	  "systemd credential http.token is the default. The daemon reads the file again at a reload." },
 	{ "http", "http-connections-max", CONFIG_COUNT, AT(http_connection_count_max), "128", 1, 4096, NULL, false,
-	  "Maximum number of HTTP connections per listening address. One user or remote address gets only a share "
-	  "of them, as with connections-max. Idle connections are closed to make room for new ones. A download "
+	  "Maximum number of HTTP connections per listening address. One user or remote address may use half of "
+	  "those that the others leave free. Idle connections are closed to make room for new ones. A download "
 	  "takes 256K of memory." },
 	{ "http", "http-timeout", CONFIG_DURATION_MS, AT(http_timeout_ms), "30s", 1000, DAY_MS, NULL, false,
 	  "The daemon closes an HTTP connection that is idle for this time, or has sent no complete request in twice this "
@@ -197,14 +196,14 @@ const struct config_key config_keys[] = {
 	{ "model", "stride", CONFIG_COUNT, DEFAULT_AT(stride), "1", 1, INT64_MAX, NULL, true,
 	  "Training steps per EMA update, such as 10 for a trainer that sends its weights every 10th step." },
 	{ "model", "slots", CONFIG_COUNT, DEFAULT_AT(slot_count), NULL, 2, SLOT_COUNT_MAX, NULL, true,
-	  "Replaces slots= of [limits]." },
+	  "Maximum number of in-memory copies of the EMA for these models. It overrides slots= in [limits]." },
 	{ "model", "stages", CONFIG_COUNT, DEFAULT_AT(stage_count), NULL, 1, STAGE_COUNT_MAX, NULL, true,
-	  "Replaces stages= of [limits]." },
+	  "Maximum number of queued updates for these models. It overrides stages= in [limits]." },
 	{ "model", "checkpoint-keep", CONFIG_COUNT, DEFAULT_AT(checkpoint_keep_count), NULL, GENERATION_COUNT_MIN, 1000000,
 	  NULL, true,
-	  "Replaces checkpoint-keep= of [checkpoint]." },
+	  "Overrides checkpoint-keep= in [checkpoint] for these models." },
 	{ "model", "checkpoint-keep-steps", CONFIG_COUNT, DEFAULT_AT(checkpoint_keep_steps), NULL, 1, INT64_MAX, NULL, true,
-	  "Replaces checkpoint-keep-steps= of [checkpoint]." },
+	  "Overrides checkpoint-keep-steps= in [checkpoint] for these models." },
 };
 
 enum { KEY_COUNT = sizeof config_keys / sizeof config_keys[0] };

@@ -80,8 +80,8 @@ static int pair_parse(struct guards *guards, char *pair, uint32_t *given, struct
 	int code, key = 0;
 
 	if (!value || value[1] == '\0')
-		return reason_set(reason, STATUS_EARGUMENT, "guard '%.40s' has no value: write %.40s=VALUE", pair,
-		                  pair);
+		return reason_set(reason, STATUS_EARGUMENT, "guard '%.40s' has no value: write %.*s=VALUE", pair,
+		                  (int)strcspn(pair, "="), pair);
 	*value++ = '\0';
 	code = value_parse(guards, pair, value, reason);
 	if (code)

@@ -180,7 +180,7 @@ int files_manifest_replace(const struct files_place *place, int directory, const
 	files_temporary_name(place, FILES_MANIFEST, temporary);
 	/* A crash may have left a new manifest half-written. */
 	if (calls->unlinkat(directory, temporary, 0) != 0 && errno != ENOENT)
-		return files_failed(place, reason, "cannot remove the incomplete checkpoint", temporary);
+		return files_failed(place, reason, "cannot remove the leftover temporary file", temporary);
 	code = files_file_write(place, directory, temporary, &content, reason);
 	if (!code)
 		code = files_claim_check(place, reason);

@@ -94,6 +94,7 @@ struct bad_guard {
 
 static const struct bad_guard bad_guards[] = {
 	{ "nonfinite", "'nonfinite' has no value: write nonfinite=VALUE" },
+	{ "loss_max=", "write loss_max=VALUE" },
 	{ "nonfinite=", "has no value" },
 	{ "nonfinite=drop", "nonfinite=drop: it must be refuse, skip-tensor or apply" },
 	{ "nonfinit=refuse", "'nonfinit' is unknown; did you mean 'nonfinite'? known: nonfinite, loss_max, norm_jump" },

@@ -145,7 +145,7 @@ static int rules_print(const struct emactl *emactl, const struct profile *profil
 	}
 	table_cell(table, TABLE_PLAIN, "-");
 	table_cell(table, TABLE_PLAIN, "all others");
-	table_cell(table, TABLE_PLAIN, "what the schedule does by default");
+	table_cell(table, TABLE_PLAIN, "averaged (the schedule may copy or freeze buffers)");
 	putchar('\n');
 	code = table_print(table, stdout, emactl->is_colour);
 	table_destroy(table);

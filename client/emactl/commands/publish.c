@@ -342,8 +342,8 @@ static int publish_begin(struct publish *publish, uint64_t until)
 	code = weights_folder_open_served(emactl->values[PUBLISH_LIKE], &publish->like, &reason);
 	if (!code && publish->like->components)
 		code = reason_set(&reason, -ENOENT,
-				  "%s is a diffusers pipeline: pass --like the subdirectory of the trained "
-				  "component, such as unet",
+				  "%s is a diffusers pipeline: name the trained component's subdirectory, "
+				  "as in --like PIPELINE/unet",
 		                  input_file_name(publish->like->path));
 	if (!code)
 		code = published_await(publish, &reason);

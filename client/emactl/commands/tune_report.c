@@ -180,7 +180,7 @@ static void verdict_print(const struct tune_report *report)
 		       format_real(best->value, DIGITS).text);
 		return;
 	}
-	printf("The %s %s at step %" PRIu64 " is %s, with a relative EMA length (std) of %s.\n",
+	printf("The %s %s at step %" PRIu64 " is %s, with an EMA length of %s of the run.\n",
 	       report->is_lower ? "lowest" : "highest", report->score,
 	       report->info.step, format_real(best->value, DIGITS).text, format_real(best->std, DIGITS).text);
 	printf("For the next run, pass ");
@@ -261,7 +261,7 @@ int tune_report_print(const struct emactl *emactl, const struct tune_report *rep
 		printf("Wrote ");
 		table_write_safe(stdout, report->file);
 		if (!*report->advice)
-			printf(", with a relative EMA length (std) of %s",
+			printf(", with an EMA length of %s of the run",
 			       format_real(report->info.best->std, DIGITS).text);
 		putchar('\n');
 	}

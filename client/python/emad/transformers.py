@@ -406,9 +406,8 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # mypy does not see t
             return
         if self._has_adapter:
             with training_goes_on(
-                "resume this checkpoint with EMACallback, or the Trainer may load the EMA instead of the trained "
-                f"adapter. To resume without the callback, first move the EMA's directory {folder} out of the "
-                "checkpoint",
+                "the checkpoint is saved, but could not be prepared for resuming without EMACallback. Resume it with "
+                f"the callback, or first move the EMA's directory {folder} out of it",
                 Exception,
             ):
                 link_raw_adapter(folder)

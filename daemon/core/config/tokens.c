@@ -113,8 +113,8 @@ static int line_parse(char *line, int number, int (*user)(const char *name, uint
 		return reason_set(reason, STATUS_EARGUMENT, "line %d: after a token, a comment starts with '#', not with ';'", number);
 	code = owner ? user_parse(owner, user, &uid) : 0;
 	if (!class || code == STATUS_EARGUMENT || (more && more[0] != '#'))
-		return reason_set(reason, STATUS_EARGUMENT, "line %d: expected NAME TOKEN CLASS, optionally followed by user=USER to "
-		                  "map the token to a local user", number);
+		return reason_set(reason, STATUS_EARGUMENT, "line %d: expected NAME TOKEN CLASS, where CLASS is read, "
+		                  "push or admin. Only user=USER may follow", number);
 	if (code)
 		return reason_set(reason, STATUS_EARGUMENT, "line %d: '%.40s' maps to %.60s, but there is no such user on this host",
 		                  number, name, owner);

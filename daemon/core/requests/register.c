@@ -236,9 +236,9 @@ static int average_replace(struct call *call, struct wish *wish, struct model *m
 		return code;
 	}
 	service_event(call->service, EVENT_WARNING, wish->name, 0,
-	              "%s: the trainer's EMA is lost and restarts from the current weights. The checkpoint of step "
-	              "%" PRIu64 " cannot restore it, because it belongs to another run. That checkpoint is kept%s",
-	              wish->name, step, is_decided ? ", and will be archived at the new run's first checkpoint" : "");
+	              "%s: the EMA restarts from the current weights, because the daemon no longer has this job's run. "
+	              "Another run is stored under this name (step %" PRIu64 "), and is kept%s",
+	              wish->name, step, is_decided ? " as an archived run" : "");
 	if (!is_decided) {
 		(void)average_undecided(step, &why);
 		note = load_note_error(call->service, wish->name, LOAD_CONFLICT, why.text);

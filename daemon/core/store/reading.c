@@ -60,8 +60,9 @@ static void step_end(struct service *service, const struct instant *now, struct 
 	if (job->status == STATUS_ECORRUPT) {
 		result = READING_DAMAGED;
 		service->counters.checkpoints_bad++;
-		service_event(service, EVENT_ERROR, reading->name, job->status, "%s is quarantined: %s",
-			      reading_path(reading).text, job->reason.text);
+		service_event(service, EVENT_ERROR, reading->name, job->status,
+			      "%s is quarantined (set aside, and no longer used): %s", reading_path(reading).text,
+			      job->reason.text);
 	}
 	reading->done(service, now, model, reading, result);
 }

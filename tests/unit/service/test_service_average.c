@@ -220,8 +220,8 @@ START_TEST(the_log_names_the_checkpoint_that_was_not_taken)
 	host.prompt = false;
 	trainer->resume = NULL;
 	fake_trainer_register(trainer);
-	says(host.event, "net: the trainer's EMA is lost and restarts from the current weights. "
-			 "The checkpoint of step 9 cannot restore it, because it belongs to another run");
+	says(host.event, "net: the EMA restarts from the current weights, because the daemon no longer has this job's "
+			 "run. Another run is stored under this name (step 9), and is kept");
 	fake_host_settle(&host);
 }
 END_TEST

@@ -190,7 +190,7 @@ class ShadowAccess:
         trouble, self._failed_read = self._pusher.trouble, self._session.record.count.updates
         if not self.shadow.is_current and trouble.warning.take():
             text = (
-                f"'{self._session.name}': the EMA copy of the model (ema.ema) could not be refreshed to update "
+                f"'{self._session.name}': the EMA copy of the model (ema.ema) could not be refreshed at step "
                 f"{self._failed_read}"
             )
             warn(f"{text}, and still has older values: {error}", DaemonWarning)

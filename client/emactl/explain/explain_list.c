@@ -149,10 +149,10 @@ int explain_list(const struct emactl *emactl)
 	for (size_t i = 0; i < count; i++) {
 		table_cell(table, TABLE_PLAIN, "%s", kinds[i].name);
 		table_cell(table, TABLE_PLAIN, "%s", schedule_form_name(kinds[i].form));
-		table_cell(table, TABLE_PLAIN, "%s", kinds[i].formula);
+		table_cell(table, TABLE_PLAIN, "%s%s", kinds[i].formula,
+			   strcmp(kinds[i].name, "constant") == 0 ? " ('raw' is short for constant:decay=0)" : "");
 	}
 	code = table_print(table, stdout, emactl->is_colour);
 	table_destroy(table);
-	output_note(emactl, "the schedule 'raw' is short for constant:decay=0, which keeps the latest weights");
 	return code ? output_error(emactl, code, "not enough memory to print the list") : 0;
 }

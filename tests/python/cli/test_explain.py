@@ -113,7 +113,7 @@ def test_the_share_that_is_kept_counts_calls_that_are_not_shown(explain):
 def test_every_schedule_of_the_list_can_be_explained(explain, explained):
     result = explain("--list")
     assert result.stdout == explain("list").stdout
-    assert "'raw' is short for constant:decay=0" in result.stderr
+    assert "'raw' is short for constant:decay=0" in result.stdout
     names = [line.split()[0] for line in result.stdout.splitlines()[1:]]
     assert {"constant", "yolo", "timm", "diffusers", "power"} <= set(names)
     assert explain("--list", "--quiet").stdout.split() == names

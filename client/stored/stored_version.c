@@ -212,7 +212,7 @@ static int newest_search(struct search *search, struct warnings *warnings, struc
 	while (code == STATUS_ENOVERSION && (step = step_before(run, step)) != NO_STEP)
 		code = step_search(search, step, &later);
 	if (code == STATUS_ENOVERSION) {
-		reason_set(&later, 0, "the nodes have no saved step in common (at step %" PRIu64 ", %s)", newest,
+		reason_set(&later, 0, "no saved step has the shards of all nodes. At step %" PRIu64 ", %s", newest,
 			   cause.text);
 		return stored_run_refuse(run, later.text, reason);
 	}

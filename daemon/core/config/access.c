@@ -59,8 +59,9 @@ const char *access_gap(const struct access_rules *rules)
 {
 	if (is_open(rules, ACCESS_READ) || !is_open(rules, ACCESS_PUSH))
 		return NULL;
-	return "users outside read-users= and read-groups= can still learn details of any model, because everybody "
-	       "who can connect may train. To prevent that, also set push-users= or push-groups=";
+	return
+	        "read-users= and read-groups= do not hide models yet, because everybody who can connect may train, "
+	        "and trainers may read. To hide them, also set push-users= or push-groups=";
 }
 
 bool access_wants_groups(const struct access_rules *rules)

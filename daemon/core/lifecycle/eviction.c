@@ -143,9 +143,9 @@ static void verified(struct service *service, const struct instant *now, struct 
 	if (job->status != 0 && claims_is_released(service, model->name)) {
 		/* Another daemon may have continued or removed the run, so this copy must not be written. */
 		service_event(service, EVENT_WARNING, model->name, job->status,
-			      "%s: another node may have continued or removed this run, so its EMA was dropped from "
-			      "memory here. 'emactl list' shows what is on disk. The checkpoint of step %" PRIu64 " "
-			      "is missing: %s",
+			      "%s: this daemon has unloaded the run, because another node seems to have continued or "
+			      "removed it. That needs no action here. Its checkpoint of step %" PRIu64 " is missing: "
+			      "%s",
 			      model->name, job->checkpoint.step, store_job_message(job));
 		service_remove(service, model);
 	} else if (job->status != 0) {

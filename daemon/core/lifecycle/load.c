@@ -192,8 +192,8 @@ static void profiles_resume(struct service *service, struct model *model, const 
 		return;
 	profile_change_drop(model, &service->host);
 	service_event(service, EVENT_ERROR, model->name, code,
-		      "%s: your latest changes to the EMA settings (profiles) cannot be restored, so the EMA "
-		      "continues with the settings of step %" PRIu64 ". Cause: %s",
+		      "%s: the EMA continues with its settings of step %" PRIu64 ". Later changes to its settings "
+		      "are lost, so make them again. Cause: %s",
 		      model->name, generation->step, reason.text[0] ? reason.text : status_text(code));
 }
 

@@ -58,8 +58,8 @@ int replace_archive_copy(struct call *call, struct model *model)
 	if (!checkpoint_possible(call->service)) {
 		model->scored.copied_version = newest->version;
 		notice_add(&model->notice, NOTICE_LOST,
-		           "the EMAs and tensors that the run no longer uses were deleted, not archived: the daemon "
-		           "has no state directory");
+		           "your script no longer has some of the stored run's tensors or EMAs. Their averages were "
+		           "deleted, not archived: the daemon has no state directory");
 		return 0;
 	}
 	call->waits = model;

@@ -29,8 +29,8 @@ static int check(struct call *call, const struct model *model)
 	if (model->checkpoint.version > 0)
 		snprintf(on_disk, sizeof on_disk, "step %" PRIu64, model->checkpoint.step);
 	return reason_set(&call->reason, STATUS_EBUSY,
-	                  "model '%s' cannot be written until its next update, because its list of tensors changed "
-	                  "at step %" PRIu64 ". Update the EMA once, and retry (on disk: %s)",
+	                  "model '%s' cannot be saved to disk until its next update, because its list of tensors "
+	                  "changed at step %" PRIu64 ". Update the EMA once, and retry (on disk: %s)",
 	                  model->name, newest->step, on_disk);
 }
 

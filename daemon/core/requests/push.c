@@ -146,8 +146,8 @@ static int refinement_make(struct call *call, const struct model *model, const s
 
 	if (!enclosure->seeds || (bytes != sizeof(float) && bytes != sizeof(double)) || offset >= bytes)
 		return reason_set(&call->reason, STATUS_EARGUMENT,
-		                  "invalid request: the client sent a bad 'refine_bytes' field. It must be 4 or 8, "
-		                  "exceed 'refine_offset', and come with 'profile'");
+		                  "invalid request (a bug in the client): it sent a bad 'refine_bytes' field. It "
+		                  "must be 4 or 8, exceed 'refine_offset', and come with 'profile'");
 	if (!model_newest_facts(model, (uint32_t)geometry_profile(model->geometry, enclosure->profile)))
 		return reason_set(&call->reason, STATUS_ENOVERSION,
 				  "invalid request: the client must load the values of the EMA '%s' before it sends "
@@ -290,7 +290,7 @@ static int push_take(struct call *call, struct model *model, uint32_t rank, cons
 		return reason_set(&call->reason, STATUS_ESHUTDOWN, "the daemon is shutting down");
 	if (push->sequence == 0)
 		return reason_set(&call->reason, STATUS_EARGUMENT,
-				  "invalid request: the field 'sequence' must not be 0");
+				  "invalid request: the field 'sequence' must not be 0. This is a bug in the client");
 	if (!model->ranks[rank].stages.memory.base)
 		return reason_set(&call->reason, STATUS_EARGUMENT,
 		                  "invalid request: rank %" PRIu32 " of '%s' sent an update too early. The client "
@@ -419,8 +419,9 @@ static int stage_lacks(struct call *call, struct model *model, uint32_t rank, in
 
 	if (update_awaited_voter(model, &voter, &step))
 		return reason_set(&call->reason, STATUS_EBUSY,
-		                  "rank %" PRIu32 " of '%s' cannot queue another update, because step %" PRIu64 " is "
-		                  "waiting for %s to confirm it. Check that the job is running on every node",
+		                  "rank %" PRIu32 " of '%s' cannot queue another update until all nodes have "
+		                  "finished step %" PRIu64 " (waiting for %s to confirm it). Check that the job is "
+		                  "running on every node",
 		                  rank, model->name, step, voter.text);
 	if (awaited < 0 || model->facts.coalesces)
 		return reason_set(&call->reason, STATUS_EBUSY,

@@ -220,8 +220,8 @@ static int average_replace(struct call *call, struct wish *wish, struct model *m
 	struct load_note *note = NULL;
 	struct reason why;
 	int code = rights_check_discard(call, model->name, &model->facts.owner,
-	                                "this job's EMA was lost. A new one would replace the run that has its name "
-	                                "now");
+	                                "the daemon has lost this job's EMA, and starting a new one would replace "
+	                                "another run of that name");
 
 	if (code || (code = replace_flush(call, model)) != 0)
 		return code;
@@ -322,7 +322,7 @@ static int run_replace(struct call *call, struct wish *wish, struct model *model
 static int run_return(struct call *call, const struct wish *wish, struct model *model)
 {
 	int code = rights_check_discard(call, model->name, &model->facts.owner,
-					"this job would replace the run that has its name now");
+					"this job would replace another run of the same name");
 
 	if (code || (code = replace_flush(call, model)) != 0)
 		return code;

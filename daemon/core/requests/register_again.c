@@ -92,14 +92,14 @@ int average_check(struct call *call, const struct model *model, bool *ret_gives_
 	if (model_was_registered(model) && !is_newer_than_all(call->service, model, call->request->average_epoch))
 		return reason_set(&call->reason, STATUS_EFENCED,
 		                  "this trainer can no longer update the EMA: another run has taken the name '%s' "
-		                  "while it was disconnected. Restart it under another name, or with resume=never to "
-		                  "replace the other run",
+		                  "during a disconnection. Restart this job under another name, or with resume=never "
+		                  "to replace the other run",
 		                  model->name);
 	if (is_archived(call, model))
 		return reason_set(&call->reason, STATUS_EFENCED,
-		                  "this trainer can no longer update the EMA: its run was archived while it was "
-		                  "disconnected, and '%s' is another run now. Restore its run with 'emactl rollback "
-		                  "%s --run %016" PRIx64 "', then restart the job",
+		                  "this trainer can no longer update the EMA: its run was archived during a "
+		                  "disconnection, and another run took the name '%s'. To get this job's run back, "
+		                  "use 'emactl rollback %s --run %016" PRIx64 "', then restart the job",
 		                  model->name, shell_word(model->name).text, call->request->average_id);
 	*ret_gives_way = true;
 	return 0;
@@ -136,7 +136,7 @@ void average_follow(struct call *call, struct model *model)
 	facts_fork(&model->facts, &call->service->host, request->average_step, 0);
 	facts_step(&model->facts, request->average_step);
 	service_event(call->service, EVENT_NOTICE, model->name, 0,
-	              "%s: the EMA is recovered from its checkpoint of step %" PRIu64 ". Its step counter is set to "
-	              "%" PRIu64 ", because training had gone back to that step",
+	              "%s: the EMA is recovered with all its updates up to step %" PRIu64 ". Training had gone back "
+	              "to step %" PRIu64 ", so later updates are added from there. No action is needed",
 	              model->name, step, model->facts.step);
 }

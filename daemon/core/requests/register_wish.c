@@ -120,7 +120,8 @@ int wish_make(struct call *call, struct wish *wish)
 		code = reason_set(reason, STATUS_EARGUMENT, "rank %" PRIu64 " is out of range for world size %" PRIu64,
 		                  request->rank, request->world);
 	if (!code && request->client == 0)
-		code = reason_set(reason, STATUS_EARGUMENT, "invalid request: the field 'client' must not be 0");
+		code = reason_set(reason, STATUS_EARGUMENT,
+		                  "invalid request: the field 'client' must not be 0. This is a bug in the client");
 	if (!code)
 		defaults = defaults_find(settings->defaults, settings->default_count, wish->name);
 	wish->stride = request->present & REQUEST_HAS(stride) ? request->stride : defaults ? defaults->stride : 1;

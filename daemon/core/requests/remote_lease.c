@@ -266,7 +266,8 @@ int lease_handle(struct call *call)
 
 	if (number == 0)
 		return reason_set(&call->reason, STATUS_EARGUMENT,
-				  "invalid request: 'lease', the id of the view, must not be 0");
+				  "invalid request: 'lease', the id of the view, must not be 0. This is a bug in the "
+				  "client");
 	if (lease) {
 		if (!remote_lease_stands(lease))
 			return remote_lease_revoked(call, number);
@@ -315,8 +316,8 @@ static int range_check(struct call *call, const struct fetch *fetch, uint64_t of
 
 	if (offset > lease->region_bytes || count > lease->region_bytes - offset)
 		return reason_set(&call->reason, STATUS_EARGUMENT,
-		                  "invalid request: cannot read %" PRIu64 " bytes at offset %" PRIu64 ": the EMA "
-		                  "has only %" PRIu64,
+		                  "invalid request: cannot read %" PRIu64 " bytes at offset %" PRIu64 ": the EMA has "
+		                  "only %" PRIu64 ". This is a bug in the client; the EMA is intact",
 		                  count, offset, lease->region_bytes);
 	if (fetch->wire == RUNS_AS_KEPT)
 		return 0;
@@ -324,7 +325,8 @@ static int range_check(struct call *call, const struct fetch *fetch, uint64_t of
 	    !runs_is_boundary(&lease->runs, offset + count - lease->data_offset))
 		return reason_set(&call->reason, STATUS_EARGUMENT,
 		                  "invalid request: the %" PRIu64 " bytes at offset %" PRIu64 " do not cover whole "
-		                  "tensor elements, so they cannot be converted to another dtype",
+		                  "tensor elements, so they cannot be converted to another dtype. This is a bug in "
+		                  "the client",
 		                  count, offset);
 	return 0;
 }
@@ -359,7 +361,8 @@ static int fetch_measure(struct call *call, struct fetch *fetch)
 	}
 	if (sum != call->request->count)
 		return reason_set(&call->reason, STATUS_EARGUMENT,
-		                  "invalid request: count is %" PRIu64 ", but the ranges add up to %" PRIu64 " bytes",
+		                  "invalid request: count is %" PRIu64 ", but the ranges add up to %" PRIu64 " "
+		                  "bytes. This is a bug in the client",
 		                  call->request->count, sum);
 	return 0;
 }

@@ -114,8 +114,9 @@ static int repeated_keep(struct call *call, struct model *model, const struct sc
 		return version_keep(call, model);
 	if (score && is_best)
 		return reason_set(&call->reason, STATUS_ENOVERSION,
-		                  "this score of step %" PRIu64 " of '%s' is not saved. The step was repeated after "
-		                  "a resume or rollback, and emad keeps its earlier EMA, which holds a best score",
+		                  "this score of step %" PRIu64 " of '%s' is not saved. Training has repeated that "
+		                  "step after a resume or rollback, and the result of the first time is kept, "
+		                  "because it has a best score",
 		                  step, model->name);
 	return 0;
 }

@@ -222,8 +222,8 @@ void plan_tidy_snapshots(struct store_plan *plan)
 
 		if (at->kind == STORED_SNAPSHOTS && at->error && !plan->error)
 			reason_set(&plan->reason, 0,
-			           "some snapshots (saved EMAs) stay where they are, because moving them to their "
-			           "run's directory failed: %.300s",
+			           "some post-hoc snapshots could not be moved to their run's directory, and nothing "
+			           "was deleted. Cause: %.300s",
 				   plan->survey->failure.text);
 		else if (at->kind == STORED_SNAPSHOTS && at->is_in_place && at->summary.run.id != run->run.id)
 			snapshots_claim(plan, at, run);

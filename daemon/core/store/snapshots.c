@@ -255,8 +255,8 @@ static void rewound(struct service *service, const struct instant *now, struct m
 
 		if (item->status != 0)
 			event(service, EVENT_ERROR, model, job->snapshots.step, status_name(item->status),
-			      "%s/%s: the snapshots (saved EMAs) after step %" PRIu64 " could not be archived after "
-			      "the rollback: %s",
+			      "%s/%s: post-hoc snapshots of the rolled-back steps after step %" PRIu64 " are still "
+			      "on disk, because they could not be archived: %s",
 			      model->name, item->file.profile, job->snapshots.step, item->reason.text);
 		else if (kept && kept->has_step && item->newest_step != NO_STEP)
 			kept->step = item->newest_step;

@@ -37,8 +37,8 @@ static void segment_keep(const struct memory_maker *maker, const struct memory *
 	code = maker->options.keep(maker->options.context, name, memory->fd);
 	if (code && !reason->text[0])
 		reason_set(reason, code,
-		           "if the daemon crashes, an EMA may fall back to its last checkpoint. Its shared memory "
-		           "(%s) will not survive a restart: %s",
+		           "the EMAs work, but a crash of the daemon would lose the updates since the last "
+		           "checkpoint, because shared memory (%s) will not survive a restart: %s",
 		           name,
 		           code == -EXFULL ? "systemd can keep no more files. Raise FileDescriptorStoreMax= in "
 		                             "emad.service"

@@ -77,15 +77,17 @@ static int finding_add(struct finding *finding, const char *name, int fd, bool i
 	}
 	if (is_known(&finding->found, segment)) {
 		say(maker,
-		    "the previous daemon's shared memory segment %s was found twice: the duplicate is ignored", name);
+		    "the previous daemon's shared memory segment %s was found twice: the duplicate is ignored, and "
+		    "no action is needed", name);
 		close(fd);
 		return 0;
 	}
 	code = memory_segment_take(fd, segment, !is_file, &memory, &detail);
 	if (code == STATUS_ECORRUPT) {
 		say(maker,
-		    "an EMA may fall back to its last checkpoint: shared memory segment %s, left by an earlier "
-		    "daemon%s%.200s, cannot be used and is removed: %s",
+		    "a model may have lost its updates since its last checkpoint; 'emactl list' shows each model's "
+		    "step. Cause: shared memory segment %s, left by an earlier daemon%s%.200s, cannot be used and is "
+		    "removed: %s",
 		    name,
 		    is_file ? " in " : "", is_file ? maker->directory.path : "", detail.text);
 		memory_forget(maker, name);
@@ -118,7 +120,8 @@ static void on_strange(void *context, const char *name, const struct reason *rea
 {
 	const struct memory_maker *maker = ((struct finding *)context)->maker;
 
-	say(maker, "'%.200s/%.200s' is ignored: %.200s", maker->directory.path, name, reason->text);
+	say(maker, "'%.200s/%.200s' is ignored: %.200s. Keep other files out of the daemon's --segments-dir",
+	    maker->directory.path, name, reason->text);
 }
 
 int memory_find(struct memory_maker *maker, const struct memory_kept *kept, uint32_t kept_count,

@@ -102,8 +102,8 @@ static int directory_delete(struct workspace *workspace, const struct plan_step 
 	if (code)
 		return reason_set(reason, code, "%s", why.text[0] ? why.text : status_text(code));
 	return reason_set(reason, 0,
-			  "'checkpoints/%s' was not deleted, and still takes disk space. Its remaining files are "
-			  "marked to be kept, are not emad's, or cannot be deleted yet",
+			  "'checkpoints/%s' was not deleted completely: it has files that you marked to be kept, "
+			  "that are not emad's, or that are in use. Delete it by hand if you need the space",
 			  step->directory);
 }
 

@@ -192,7 +192,8 @@ START_TEST(a_probable_mistake_is_warned_of_until_it_is_none)
 	new[0].profiles[0] = "ema=constant:decay=0.5;copy=a,b";
 	request = fake_trainer_register(&new[0]);
 	ck_assert(text_equal(fake_host_expect(&host, request, 0)->reply.warning,
-	                     "the EMAs and tensors that the run no longer uses were deleted, not archived: the "
+	                     "your script no longer has some of the stored run's tensors or EMAs. Their averages "
+	                     "were deleted, not archived: the "
 	                     "daemon has no "
 	                     "state directory; the stored run has none of the model's tensors, so the EMA is reset; "
 	                     "profile 'ema' probably has a mistake in the rule copy=a,b (a rule takes one pattern: write a "

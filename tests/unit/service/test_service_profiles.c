@@ -609,7 +609,7 @@ START_TEST(an_average_for_a_profile_that_was_removed_meanwhile_is_refused)
 	fake_host_expect(&host, removal, 0);
 	answer = fake_host_expect(&host, number, 0);
 	ck_assert_str_eq(answer->outcome, "incomplete");
-	says(answer->refusal, "being loaded into has been removed");
+	says(answer->refusal, "removed while your weights were");
 	ck_assert_float_eq(fake_average(&host, "net", "ema"), 4);
 }
 END_TEST

@@ -202,7 +202,7 @@ START_TEST(a_voter_who_is_missing_is_named)
 	ck_assert_ptr_nonnull(strstr(fake_host_expect(&host, flush, STATUS_ETIMEOUT)->error,
 	                             "step 1 of 'net' is still waiting for voter 1"));
 	ck_assert_ptr_nonnull(strstr(fake_host_expect(&host, reserve, STATUS_EBUSY)->error,
-	                             "step 1 is waiting for voter 1 to confirm it"));
+	                             "step 1 (waiting for voter 1 to confirm it"));
 }
 END_TEST
 
@@ -247,7 +247,7 @@ START_TEST(a_single_voter_is_the_process_of_rank_0)
 	fake_host_wait(&host, 1000);
 	ck_assert_ptr_nonnull(strstr(fake_host_expect(&host, flush, STATUS_ETIMEOUT)->error, "still waiting for rank 0 (pid "));
 	fake_host_gone(&host, trainer.peer);
-	ck_assert_ptr_nonnull(strstr(host.event, "its trainers exited before rank 0 (pid "));
+	ck_assert_ptr_nonnull(strstr(host.event, "the job exited before rank 0 (pid "));
 }
 END_TEST
 
@@ -258,7 +258,7 @@ START_TEST(without_trainers_nobody_waits_for_votes)
 	push(2, 0);
 	vote(0, 2, NULL, 0);
 	fake_host_gone(&host, trainer.peer);
-	ck_assert_ptr_nonnull(strstr(host.event, "step 2 was dropped: its trainers exited before voter 1"));
+	ck_assert_ptr_nonnull(strstr(host.event, "step 2 was dropped: the job exited before voter 1"));
 	ck_assert_uint_eq(newest_step(), 1);
 }
 END_TEST

@@ -159,7 +159,7 @@ int rank_push(struct rank_record *record, uint32_t stage_count, const uint64_t *
 	if (push->stage >= stage_count)
 		return reason_set(reason, STATUS_EARGUMENT,
 		                  "invalid request: the client named weight buffer %" PRIu64 ", which does not "
-		                  "exist: this rank has %" PRIu32,
+		                  "exist: this rank has %" PRIu32 ". This is a bug in the client",
 		                  push->stage, stage_count);
 	if (stage_state(&record->stages[push->stage]) != STAGE_FREE)
 		return reason_set(reason, STATUS_EARGUMENT,
@@ -176,7 +176,7 @@ int rank_push(struct rank_record *record, uint32_t stage_count, const uint64_t *
 	if (push->sequence < push->sequence_min)
 		return reason_set(reason, STATUS_ETIMEOUT,
 		                  "the update of step %" PRIu64 " is ignored, because it was delayed and arrived "
-		                  "after the trainer's later request",
+		                  "after the trainer's later request; training continues, and no action is needed",
 		                  push->step);
 	ret_answer->outcome = OUTCOME_ACCEPTED;
 	stage = &record->stages[push->stage];

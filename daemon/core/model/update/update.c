@@ -450,7 +450,7 @@ static bool keep_more(struct model *model, struct counters *counters, struct rea
 	if (!model->update.keeping.text[0])
 		reason_set(&model->update.keeping, STATUS_EREFUSED,
 		           "step %" PRIu64 ": tensor '%.150s' was skipped, because it has NaN or infinite values on "
-		           "another node. All tensors but %" PRIu32 " were averaged",
+		           "another node. Skipped tensors in all: %" PRIu32 "; the others were averaged",
 		           model->update.next.step, model->manifest->tensors[first].name, count);
 	model->update.apply.kept = model->update.kept;
 	model->update.awaits_votes = false;
@@ -503,8 +503,8 @@ enum update_result update_count_votes(struct model *model, const struct host *ho
 			return UPDATE_READ;
 		}
 		reason_set(reason, STATUS_EREFUSED,
-		           "step %" PRIu64 " was dropped: its trainers exited before %s had confirmed it. The EMA "
-		           "keeps all earlier steps",
+		           "step %" PRIu64 " was dropped: the job exited before %s had confirmed it for the other "
+		           "nodes. The EMA keeps all earlier steps",
 		           step, voter_name(model, voter).text);
 		break;
 	case VOTES_REFUSED:

@@ -115,7 +115,8 @@ static const char *contradiction_find(const struct model *model, const struct ra
 			return "the ranks passed different values of weight=, which must be the same on all ranks";
 	}
 	if (first->seeds && geometry_profile(model->geometry, first->profile) < 0)
-		return "the EMA (profile) that the saved weights were being loaded into has been removed";
+		return
+		        "the EMA was removed while your weights were being loaded into it";
 	return NULL;
 }
 

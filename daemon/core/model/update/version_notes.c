@@ -56,7 +56,7 @@ int version_notes_read(struct model *model, struct reason *reason)
 	    notes->metadata_bytes > METADATA_BYTES_MAX)
 		return reason_set(reason, STATUS_ECORRUPT,
 		                  "the metadata of EMA version %" PRIu64 " is damaged in shared memory, so that "
-		                  "version cannot be used",
+		                  "version cannot be used; read the EMA again after its next update",
 		                  slot->version);
 	if (notes->metadata_bytes > 0) {
 		metadata = strndup(notes->metadata, notes->metadata_bytes);

@@ -77,7 +77,8 @@ static void address_show(const struct emactl *emactl, const char *address)
 	else
 		snprintf(url, sizeof(url), "http://%s/", address);
 	free(daemon);
-	output_note(emactl, "If the page asks for a password, it is the token in http-token-file= of the daemon's settings.");
+	output_note(emactl, "If the page asks for a password, enter the first line of the file that "
+			    "http-token-file= names in emad.conf.");
 	url_show(emactl, url);
 }
 

@@ -128,8 +128,8 @@ const struct config_key config_keys[] = {
 	  "deletes the oldest runs, unnamed ones first. The newest run is kept, and so are checkpoints with a file "
 	  "`keep`. 0: no limit." },
 	{ "checkpoint", "ended-age", CONFIG_DURATION_MS, AT(settings.ended_age_ms), "0ms", 0, 3650 * DAY_MS, NULL, true,
-	  "The daemon deletes runs that are no longer training when they are older than this, named ones too. Write "
-	  "a unit, as in 180d. 0: no limit." },
+	  "The daemon deletes a run that has ended, even a named one, once it has been unchanged for this long. "
+	  "Write a unit, as in 180d. 0: no limit." },
 	{ "checkpoint", "checkpoint-bandwidth", CONFIG_BYTES, AT(checkpoint_bytes_per_s), "0", 0, TEBI, NULL, true,
 	  "Bytes per second that the daemon writes for checkpoints and snapshot= files, such as 200M. 0: no limit. It does "
 	  "not apply at shutdown." },

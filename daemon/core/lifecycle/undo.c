@@ -125,14 +125,14 @@ static void applied_log(struct service *service, const struct store_job *job)
 		return;
 	if (job->status != 0 && undo->noted_count > 0)
 		service_event(service, EVENT_ERROR, job->name, job->status,
-			      "%s: the run was archived when a job loaded a checkpoint. The job did not train, but "
-			      "undoing that failed (%s). Restore the run with 'emactl rollback %s --run "
+			      "%s: a job loaded a checkpoint, which archived the run, and exited without training. "
+			      "The run is still archived (%s). Restore the run with 'emactl rollback %s --run "
 			      "%016" PRIx64 "'",
 			      job->name, store_job_message(job), shell_word(job->name).text, undo->noted[0].id);
 	else if (job->status != 0)
 		service_event(service, EVENT_ERROR, job->name, job->status,
-			      "%s: the run was archived when a job loaded a checkpoint. The job did not train, but "
-			      "undoing that failed (%s). Find the run's ID with 'emactl history %s', then run "
+			      "%s: a job loaded a checkpoint, which archived the run, and exited without training. "
+			      "The run is still archived (%s). Find the run's ID with 'emactl history %s', then run "
 			      "'emactl rollback %s --run ID'",
 			      job->name, store_job_message(job), shell_word(job->name).text,
 			      shell_word(job->name).text);

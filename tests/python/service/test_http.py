@@ -368,7 +368,7 @@ def test_a_port_that_is_taken_is_an_error_at_the_start(tmp_path):
         with pytest.raises(RuntimeError, match="ended"):
             process.start()
     process.logged("Address already in use")
-    process.logged("port 0")
+    process.logged("Choose another port")
     assert process.process.returncode == 69
 
 

@@ -113,8 +113,8 @@ static int gap_check(struct call *call, const struct model *model, uint64_t step
 			&call->reason, STATUS_EARGUMENT,
 			"step %" PRIu64 " is too far ahead of the EMA, which is at step %" PRIu64 ". If a restart "
 			"changed the step count, pass rewind=continue to keep the EMA and count from there. If your "
-			"steps count samples, set stride= to the batch size",
-			step, model->facts.step);
+			"steps count samples, set stride= to the batch size. Schedule '%s' can skip at most %d updates",
+			step, model->facts.step, profile->schedule.kind->name, GAP_CALL_COUNT_MAX);
 	}
 	return 0;
 }

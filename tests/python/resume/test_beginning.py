@@ -177,7 +177,7 @@ def test_a_cell_that_is_run_again_begins_anew(client, name, caplog, gives, seed)
     script.train(1, 8)
     script.end()
     script = Script(client, name, seed=seed, gives=gives)
-    assert "the model's weights belong to" in script.ema.report
+    assert "if you load a checkpoint of its run" in script.ema.report
     script.train(1, 12)
     assert script.ema.updates == 12 and "will continue if" not in script.ema.report
     assert same(script.end(), whole(client, name, seed=seed))

@@ -194,7 +194,7 @@ def test_whoever_waits_for_room_in_vain_is_told_the_limit(start, place):
     answer = bobs[refused[0]].hear()
     assert (
         answer["status"] == BUSY
-        and f"message bodies of uid {BOB} are arriving" in answer["error"]
+        and f"large messages of uid {BOB} are arriving" in answer["error"]
         and "receiving-max" in answer["error"]
     )
 

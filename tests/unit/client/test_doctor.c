@@ -305,7 +305,7 @@ START_TEST(a_certificate_ends_one_day)
 	facts.certificate_end_s = facts.wall_s;
 	complains("certificate", DOCTOR_FAIL, "clients cannot connect with TLS", "systemctl reload emad");
 	facts.certificate_end_s = 0;
-	complains("certificate", DOCTOR_WARN, "cannot be read by alice", "openssl x509 -noout -enddate");
+	complains("certificate", DOCTOR_WARN, "cannot be read by user alice", "openssl x509 -noout -enddate");
 }
 END_TEST
 

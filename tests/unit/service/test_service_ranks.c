@@ -129,8 +129,8 @@ START_TEST(a_late_rank_is_named_and_waited_for_once)
 	ck_assert_ptr_null(fake_host_answer(&host, number));
 	fake_host_wait(&host, 5000);
 	ck_assert_ptr_nonnull(strstr(fake_host_expect(&host, number, STATUS_EBUSY)->error,
-	                             "rank 1 of 'net' is late: it has not sent its weights for step 1, and rank 0 is "
-	                             "waiting"));
+	                             "rank 1 of 'net' is late: it has not sent its weights for step 1. EMA updates "
+	                             "are dropped"));
 	number = fake_trainer_reserve(&trainers[0], 5000);
 	push(0, 3, (uint32_t)fake_host_expect(&host, number, 0)->reply.stage, 1);
 	/* It is back, and waited for again. */

@@ -85,7 +85,7 @@ static int service_start(struct daemon *daemon, struct reason *reason)
 	daemon->connection_count_max = settings.connection_count_max;
 	if (settings.open_file_count_max > 0)
 		snprintf(daemon->few_files, sizeof daemon->few_files,
-		         "; raise ulimit -Hn for more capacity: %" PRIu64 " open files allow %" PRIu64 " blocks of "
+		         "; %" PRIu64 " open files allow %" PRIu64 " blocks of "
 		         "EMA memory and %" PRIu64 " connections",
 		         settings.open_file_count_max, settings.segment_count_max, settings.connection_count_max);
 	code = service_create(&host, &settings, &daemon->facts, &daemon->service);

@@ -245,7 +245,7 @@ START_TEST(what_is_damaged_is_removed_and_what_is_not_ours_stays)
 	harness_start(&harness);
 	expect_said_once("/precious' is ignored: its name is not one that emad gives to shared memory files");
 	expect_said_once("emad-00000000000000ff, left by an earlier daemon in ");
-	expect_said_once("cannot be used and is removed: none of its 8192 bytes are allocated");
+	expect_said_once("cannot be used and is removed: it holds no data (none of its 8192 bytes are allocated)");
 	ck_assert_int_eq(access(precious, F_OK), 0);
 	ck_assert_int_ne(access(bad, F_OK), 0);
 	ck_assert_int_eq(harness_stop(&harness), 0);

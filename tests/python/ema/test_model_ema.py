@@ -402,7 +402,7 @@ def test_replaced_parameters_and_modules_are_found(client, name, model, asynchro
         assert (ema.ema.head.weight == 5).all()
         ema.fence()
         model.head = torch.nn.Linear(8, 5)
-        with pytest.raises(emad.ManifestError, match="head.*5, 8.*4, 8"):
+        with pytest.raises(emad.ManifestError, match="head.*from .4, 8. to .5, 8"):
             ema.update(model)
         model.head = torch.nn.Linear(8, 4, bias=False)
         with pytest.raises(emad.ManifestError, match="head.bias"):

@@ -97,7 +97,8 @@ def test_weights_beside_an_index_are_merged_or_named(run, tmp_path, component):
             (folder.parent / "model_index.json").write_text("{}")
     done = run("merge", *checkpoints, "-o", tmp_path / "merged")
     assert done.returncode == 0, done.stderr
-    assert sorted(word for word in done.stderr.split() if "/" in word) == sorted(str(folders[1] / f) for f in omitted)
+    named = [word for word in done.stderr.split() if word.startswith("/")]
+    assert sorted(named) == sorted(str(folders[1] / f) for f in omitted)
     done = run("merge", *checkpoints, "-o", tmp_path / "again", "--json")
     assert sorted(json.loads(done.stdout)["omitted"]) == sorted(str(folders[1] / file) for file in omitted)
     for folder in folders:

@@ -77,16 +77,17 @@ def report_cost(client: Connection, model: str, interval: int, factors: tuple[fl
         count = (shown.get("checkpoint") or {}).get("keep", _CHECKPOINT_KEEP) + 1 + _SHARD_EXTRA * is_shard(shown)
         checkpoints, snapshot, best = version * count * factors[0], size * factors[1], version * factors[1]
         sizes = {
-            "peak": 3 * size, "total": _SNAPSHOTS * snapshot + checkpoints,
-            "best": best, "scored": _OTHER_SCORED * best,
+            "memory": 2 * size, "peak": 3 * size, "disk": snapshot, "total": _SNAPSHOTS * snapshot + checkpoints,
+            "checkpoints": checkpoints, "best": best, "scored": _OTHER_SCORED * best,
         }  # fmt: skip
-        others = {"model": model, "steps": _SNAPSHOTS * interval, "directory": shown["snapshot_dir"]}
+        others = {"model": model, "count": _SNAPSHOTS, "interval": interval, "directory": shown["snapshot_dir"]}
         others.update(each=" on each node" * (factors[0] > 1), all=" for all nodes" * (factors[0] > 1))
         _log.log(
             logging.WARNING if size >= _NOTABLE_BYTES else logging.INFO,
-            "%(model)s: posthoc= takes up to %(peak)s more CPU memory%(each)s. After %(steps)d steps the run takes "
-            "up to %(total)s of disk%(all)s; its snapshots are in %(directory)s. Scores add %(best)s per metric, and "
-            "up to %(scored)s for other evaluated versions",
+            "%(model)s: posthoc= takes %(memory)s more CPU memory%(each)s (%(peak)s while a snapshot is written). "
+            "With %(count)d snapshots the run takes up to %(total)s of disk%(all)s. That includes %(checkpoints)s "
+            "of checkpoints, and a snapshot of %(disk)s every %(interval)d steps in %(directory)s. Scores add "
+            "%(best)s per metric, and up to %(scored)s for other evaluated versions",
             {**others, **{key: _size(round(count)) for key, count in sizes.items()}},
         )
 

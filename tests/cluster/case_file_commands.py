@@ -34,5 +34,5 @@ with Cluster(VERSIONS[0], 2, has_job_ids=True) as cluster:
         for row in json.loads(login.start("emactl doctor --json", memory="200M").wait().out)["checks"]
     }
     check("nfs" in found["file system"] and "exchange" in found["file system"], found["file system"])
-    check("200 MiB" in found["memory limit"] and "control group" in found["memory limit"], found["memory limit"])
+    check("200 MiB in the daemon's job" in found["memory limit"], found["memory limit"])
 verdict()

@@ -343,9 +343,9 @@ static void beside_tell(const struct emactl *emactl, const struct import *import
 	if (count > 0)
 		output_note(emactl,
 			    "warning: the file seems to hold both raw and EMA weights, and all are imported as one "
-			    "model: names like '%s' (%u of %u) look like the EMA's. Save the EMA in a file of its "
-			    "own, and import that with --replace",
-			    first, count, contents->entry_count);
+			    "model: %u of %u have EMA names like '%s'. Save the EMA in a file of its own, and "
+			    "import that with --replace",
+			    count, contents->entry_count, first);
 }
 
 /* Warns if the file seems to hold the average beside the weights: both would be taken for one model. */

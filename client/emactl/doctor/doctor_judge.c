@@ -256,7 +256,7 @@ static void judge_kernel(const struct doctor_facts *facts, struct doctor_finding
 	finding = doctor_find(findings, "kernel", DOCTOR_FAIL,
 	                      "cannot create the shared memory that emad needs (sealed memfd) on Linux %s: %s",
 	                      facts->kernel, strerrordesc_np(facts->seal_error));
-	doctor_fix(finding, "allow the system calls memfd_create and fcntl in the container's seccomp profile");
+	doctor_fix(finding, "allow creating and sealing a memfd in the container's seccomp profile");
 }
 
 static void judge_state(const struct doctor_facts *facts, struct doctor_findings *findings)

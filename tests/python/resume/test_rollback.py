@@ -226,7 +226,7 @@ def test_when_all_are_damaged_nothing_has_happened(own, alone):
     alone.checkpoint(NAME)
     before = served(alone)
     flip(next(directory_of(own).glob("*5-*")) / "ema.safetensors")
-    with pytest.raises(emad.NoVersionError, match="on disk: step 20;"):
+    with pytest.raises(emad.NoVersionError, match=r"on disk: step 20\)"):
         alone.rollback(NAME, 12)
     assert served(alone) == before
     assert train(alone, 21, 22) == 20

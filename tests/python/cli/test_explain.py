@@ -188,7 +188,7 @@ def test_rules_and_common_keys_of_a_profile_are_told_in_words(explain):
         ["RULE", "TENSORS", "BECOME"],
         ["1", "*.x", "copied"],
         ["2", "lora_*", "averaged", "with", "decay", "0.99"],
-        ["-", "all", "others", "what", "the", "schedule", "does", "by", "default"],
+        ["-", "all", "others", "averaged", "(the", "schedule", "may", "copy", "or", "freeze", "buffers)"],
     ]
     assert keys.startswith("KEY")
     result = explain("ema=yolo;frieze=x")

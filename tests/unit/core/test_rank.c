@@ -259,7 +259,7 @@ START_TEST(a_stage_that_is_not_free_or_not_there_is_refused)
 	request.stage = STAGES;
 	ck_assert_int_eq(rank_push(&record, STAGES, NULL, &request, &answer, &reason), STATUS_EARGUMENT);
 	ck_assert_str_eq(reason.text, "invalid request: the client named weight buffer 3, which does not exist: this "
-	                              "rank has 3");
+	                              "rank has 3. This is a bug in the client");
 	request.stage = UINT64_MAX;
 	ck_assert_int_eq(rank_push(&record, STAGES, NULL, &request, &answer, NULL), STATUS_EARGUMENT);
 	ck_assert_mem_eq(&record, &before, sizeof record);

@@ -148,8 +148,8 @@ START_TEST(a_late_rank_is_named_and_waited_for_once)
 	number = fake_trainer_reserve(&trainers[1], 5000);
 	fake_host_wait(&host, 5000);
 	ck_assert_ptr_nonnull(strstr(fake_host_expect(&host, number, STATUS_EBUSY)->error,
-	                             "rank 0 of 'net' is late: it has not sent its weights for step 7, and rank 1 is "
-	                             "waiting"));
+	                             "rank 0 of 'net' is late: it has not sent its weights for step 7. EMA updates "
+	                             "are dropped"));
 }
 END_TEST
 

@@ -55,7 +55,7 @@ def test_a_new_training_does_not_join_the_average_of_yesterday(own_daemon, reach
             assert not trainer.resumed
             assert "lost" in trainer.report
             assert value_of(reached, name) == (step, 1)
-        own_daemon.logged("belongs to another run")
+        own_daemon.logged("Another run is stored under this name")
         directory = own_daemon.directory / "state" / "checkpoints"
         assert [path.name for path in directory.iterdir()] == [
             name

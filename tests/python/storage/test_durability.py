@@ -102,7 +102,7 @@ def test_the_best_score_of_a_repeated_step_has_its_own_version(client):
         score(client, 5)
     with train(200, rewind="continue", start_step=1):
         loop = client.watch("m", score=True, timeout=WAIT_SECONDS)
-        with pytest.warns(emad.EmadWarning, match="was repeated"):
+        with pytest.warns(emad.EmadWarning, match="has repeated that step"):
             next(loop).score(accuracy=4)
         loop.close()
         assert (scores_of(client), value_of(client, best="accuracy")) == ({2: 5}, 102)

@@ -177,9 +177,9 @@ const struct config_key config_keys[] = {
 	{ "network", "tls-ca", CONFIG_FILE, AT(tls_ca), "", 0, 0, NULL, true,
 	  "Certificate authorities that must have signed the clients' certificates. Empty: clients need no certificate." },
 	{ "network", "token-file", CONFIG_FILE, AT(token_file), "", 0, 0, NULL, true,
-	  "Tokens of remote clients, in lines of NAME TOKEN CLASS. CLASS is read, push (may also update EMAs) or "
-	  "admin. Add user=USER to let the token's clients own the same models as that local user. The file must not "
-	  "be world-readable." },
+	  "Tokens of remote clients, in lines of NAME TOKEN CLASS. CLASS is read, push or admin. Add user=USER to "
+	  "let the token's clients own the same models as that local user. Clients that update EMAs need push. The "
+	  "file must not be world-readable." },
 	{ "network", "anonymous", CONFIG_WORD, AT(anonymous), "none", 0, 2, ANONYMOUS, true,
 	  "Permissions of clients that connect to the listen= addresses without a token." },
 	{ "network", "keepalive", CONFIG_DURATION_MS, AT(settings.keepalive_ms), "5min", 1000, DAY_MS, NULL, true,

@@ -404,4 +404,8 @@ class Follower(Resumer):
             # The note may be older than this rank's latest updates, for example after an outage.
             is_counting = is_open or note.phase == Phase.FRESH.name
             later = max(0, self._pusher.calls - note.calls) if is_counting else 0
+            # If rank 0 has loaded so late that this rank has updated meanwhile, reads still wait for those updates.
+            is_ahead = is_open and record.phase is Phase.OPEN and later > 0 and not (is_load or self._has_loaded)
+            if is_ahead and note.updates + later == record.count.updates:
+                pushed_step = max(pushed_step, record.pushed_step)
             session.commit_values(count=Count(note.updates + later), pushed_step=pushed_step)

@@ -6,12 +6,15 @@ As a program this file is one rank. Barriers fix the order of the ranks' calls, 
 import copy
 import itertools
 import sys
+import time
 import warnings
+from unittest import mock
 
 import emad.torch
 import pytest
 import torch
 import torch.distributed as dist
+from emad._ema.pusher import Pusher
 from emad._ema.resume import replicas
 from test_ddp_orders import MAKERS, UPDATERS
 
@@ -119,6 +122,31 @@ def publish_the_next_state(start):
     job.close()
 
 
+def load_after_the_replica_has_updated():
+    """EMAModel loads its initial values in its first step. A read between that load and the push waits for the push."""
+    job, load, push = Job("EMAModel", "late"), replicas.Leader.load, Pusher.push
+    expected = (job.net.weight.detach() + 8) / 2
+
+    def late_load(*args):
+        dist.barrier()
+        load(*args)
+
+    def late_push(*args, **options):
+        dist.barrier()
+        time.sleep(1)  # Gives a read that does not wait the time to return the old values.
+        return push(*args, **options)
+
+    if dist.get_rank() == 0:
+        with mock.patch.object(replicas.Leader, "load", late_load), mock.patch.object(Pusher, "push", late_push):
+            job.update(8)
+    else:
+        job.update(8)
+        dist.barrier()
+        dist.barrier()
+    torch.testing.assert_close(job.ema.state_dict()["shadow_params"][0], expected)
+    job.close()
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("way", WAYS)
 def test_each_rank_reads_the_state_that_it_has_loaded(own_daemon, way):
@@ -134,6 +162,8 @@ if __name__ == "__main__":
     warnings.simplefilter("ignore", emad.ResumeWarning)
     warnings.simplefilter("error", emad.DaemonWarning)
     replicas._LOAD_SECONDS = 0
+    if sys.argv[1] == "EMAModel":
+        load_after_the_replica_has_updated()
     for start in ("training", "stored", "new"):
         for order in ORDERS:
             print(start, order, flush=True)

@@ -27,6 +27,7 @@ def check(layouts, daemon=None, **options):
     # In one group of processes: each has to import torch.
     said = run_ranks(daemon, [SUPPORT / "sharded.py", *layouts], **options)
     assert [line for line in said[0].splitlines() if line in layouts] == layouts
+    assert "emad.steps" not in "".join(said), "a message blames a tensor that the model does not have"
 
 
 def test_each_layout_has_the_average_of_its_whole_tensors(daemon):

@@ -387,7 +387,9 @@ class Pusher:
         check, device = self._write_check, self._device
         is_check_due = self.is_asynchronous and check.is_due
         if is_check_due and (indices := (device or trainer).read_later()):
-            check.begin(self._session.name, {trainer.sources[index].name: tensors[index] for index in indices})
+            weights = {trainer.sources[index].name: tensors[index] for index in indices}
+            own = self._session.topology.further  # Each update writes to these, after the previous copy has ended.
+            check.begin(self._session.name, {name: weight for name, weight in weights.items() if name not in own})
         if device is None:
             trainer.push_taken(step, tensors, enclosure, self.is_asynchronous and check.has_passed)
             return

@@ -49,12 +49,14 @@ class Launch:
 
 
 class Net(nn.Module):
-    """The rows divide unevenly, and only one rank has a row of the token."""
+    """Has tied and frozen weights, and buffers. The rows divide unevenly, and only one rank has a row of the token."""
 
     def __init__(self):
         super().__init__()
         self.token = nn.Parameter(torch.zeros(1, 1, 12))
         self.up, self.down = nn.Linear(12, 19, bias=False), nn.Linear(12, 19, bias=False)
+        self.head, self.norm = nn.Linear(12, 19, bias=False), nn.BatchNorm1d(5).requires_grad_(False)
+        self.head.weight = self.up.weight
 
 
 @torch.no_grad()
@@ -64,9 +66,12 @@ def set_weights(net, launch, step):
     def noise(shape, *seed):
         return torch.randn(shape, generator=torch.Generator().manual_seed(zlib.crc32(repr(seed).encode())))
 
+    for name, buffer in net.named_buffers():
+        buffer.copy_(noise(buffer.shape, name, step, launch.experiment) if buffer.is_floating_point() else step)
     for name, weight in net.named_parameters():
         values = noise(weight.shape, name, launch.experiment)
-        values += noise(weight.shape, name, step, launch.data.get(step, 0)) / 10
+        if weight.requires_grad:
+            values += noise(weight.shape, name, step, launch.data.get(step, 0)) / 10
         if hasattr(weight, "placements"):
             rows = -(-len(values) // weight.device_mesh.shape[-1])
             values = values[rows * weight.device_mesh.get_coordinate()[-1] :][:rows]

@@ -527,13 +527,9 @@ def spread_in_another_way():
     layouts = fsdp, tensor_parallel_sharded, flat_parameters, hybrid, fsdp
     for round, make in enumerate(layouts):
         model = make()
-        if round > 0:
-            try:
-                emad.torch.ModelEMA(model, **options)
-            except emad.ManifestError as error:
-                assert "resume='adapt' resumes it" in str(error), error
-            else:
-                assert make is hybrid, "the average was lost"  # with replicas each node has the whole average already
+        if round > 0:  # A job that ends before its first update leaves the run as it is.
+            with emad.torch.ModelEMA(model, **options) as ema:
+                assert ema.updates == 2 * round
         whole_model = net()
         with (
             emad.torch.ModelEMA(model, resume="adapt", **options) as ema,

@@ -52,11 +52,14 @@ class StoredShards(NamedTuple):
         newest = {number: self.nodes[number].average for number in self.sources}
         return [number for number, average in newest.items() if average and average.step > self.step]
 
-    @property
-    def has_other_tensors(self) -> bool:
-        """Whether the stored EMA has a tensor that the model lacks, or has in another shape."""
+    def has_other_tensors(self, tied: Mapping[str, str]) -> bool:
+        """Whether the stored EMA has a tensor that the model lacks, or has in another shape.
+
+        `tied` is Plan.tied. A stored version lists the aliases of tied weights, but no rank pushes them.
+        """
         stored = whole_shapes(average.tensors for average in self.sources.values())
-        return not stored.items() <= whole_shapes(node.held for node in self.nodes.values()).items()
+        held = whole_shapes(node.held for node in self.nodes.values())
+        return any(held.get(tied.get(name, name)) != shape for name, shape in stored.items())
 
 
 @contextlib.contextmanager

@@ -183,9 +183,9 @@ class Actions:
         if plan is not None:
             with stored_shards.connected(plan, session.client, list(session.options.former_urls)) as clients:
                 found = stored_shards.find(plan, clients, session.name, self.latest)
-        if found is None or (found.is_in_place and session.topology.has_other_nodes):
+        if plan is None or found is None or (found.is_in_place and session.topology.has_other_nodes):
             session.join(resume, updates)
-        elif found.has_other_tensors and session.options.resume != "adapt":
+        elif found.has_other_tensors(plan.tied) and session.options.resume != "adapt":
             session.commit(mismatch="tensors", refusal=ManifestError(f"'{session.name}': {OTHER_TENSORS}"))
         else:
             session.commit(mismatch="layout", specification=session.in_stored_form())

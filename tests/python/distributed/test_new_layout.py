@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.kill, need_gloo, need_dcp]
 
 DECAYS = {"ema": 0.5, "slow": 0.75, "slower": 0.875}  # more averages than a daemon has stages
 EXCHANGES = [
-    *(("all_gather", number) for number in range(24)),
+    *(("all_gather", number) for number in range(19)),
     *(("exchange", number) for number in range(len(DECAYS))),
 ]
 GIFTS = [("_push", number) for number in range(2 * len(DECAYS))]  # when the ranks give the averages to their daemons

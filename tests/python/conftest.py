@@ -140,6 +140,12 @@ def pytest_sessionfinish(session, exitstatus):
 HANG_SECONDS = 4 * WAIT_SECONDS + float(os.environ.get("EMAD_SOAK_SECONDS", "0"))
 
 
+def restart_hang_timer():
+    """Gives the test HANG_SECONDS from now. A long sweep calls this for each of its cases."""
+    # The timer repeats, because what a failed test does at its end may hang, too.
+    signal.setitimer(signal.ITIMER_REAL, 0 if SWEEPS_WHOLE else HANG_SECONDS, WAIT_SECONDS)
+
+
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_setup(item):
     """A test that hangs fails, says where each of its threads is, and lets the others go on."""
@@ -149,8 +155,7 @@ def pytest_runtest_setup(item):
         pytest.fail(f"{item.name} hung: it took longer than {HANG_SECONDS:g} s")
 
     former = signal.signal(signal.SIGALRM, fail)
-    # The timer repeats, because what a failed test does at its end may hang, too.
-    signal.setitimer(signal.ITIMER_REAL, 0 if SWEEPS_WHOLE else HANG_SECONDS, WAIT_SECONDS)
+    restart_hang_timer()
     yield
     signal.setitimer(signal.ITIMER_REAL, 0)
     signal.signal(signal.SIGALRM, former)

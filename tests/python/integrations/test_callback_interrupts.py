@@ -9,7 +9,7 @@ import signal
 import emad
 import pytest
 import torch
-from conftest import sampled
+from conftest import restart_hang_timer, sampled
 from peers import library
 from test_callbacks_zoo import ROWS, SCHEDULE, Module, Net, sgd
 from test_interrupts import tracing
@@ -107,6 +107,7 @@ def test_ctrl_c_at_any_line_leaves_raw_weights_and_an_ema(client, name, tmp_path
     for index, place in enumerate(
         sampled(sorted(place for place in seen if place[0] in FILES and place[2] == 1), count)
     ):
+        restart_hang_timer()
         try:
             check(index, place)
         except (Exception, pytest.fail.Exception) as error:  # noqa: BLE001  # a sweep takes minutes, so it reports all places

@@ -13,7 +13,6 @@ import numpy as np
 import pytest
 import torch
 from conftest import on_terminal
-from safetensors.numpy import load_file
 from test_shared_state import until
 
 WEIGHTS = {"w": np.ones(4, np.float32)}
@@ -192,6 +191,7 @@ def test_all_parts_have_the_package_s_version(client, run):
 
 
 def test_export_takes_the_step_of_a_checkpoint_or_a_best_version(client, daemon, run, name, tmp_path):
+    load_file = pytest.importorskip("safetensors.numpy").load_file
     with client.trainer(name, WEIGHTS, profiles={"raw": "raw"}) as trainer:
         for step in (1, 2, 3):
             trainer.push(step, {"w": WEIGHTS["w"] * step}, wait=True)

@@ -12,12 +12,13 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import requeued_rank
+import torch
 from conftest import chance
 from ranks import need_gloo
 from requeued_job import Cluster
 from requeued_rank import NAME, Launch
 
-load_file = pytest.importorskip("safetensors.numpy").load_file
+load_file = pytest.importorskip("safetensors.torch").load_file
 pytestmark = [need_gloo, pytest.mark.skipif(not hasattr(requeued_rank, "init_device_mesh"), reason="needs FSDP2")]
 
 HOSTS = "abcd"
@@ -74,14 +75,16 @@ def uninterrupted(launches):
         data |= launch.data
         scores = {step: loss for step, loss in scores.items() if step <= launch.first} | launch.scores
     last, options = launches[-1], {**launches[-1].options, "resume": None}
-    return Launch("a", 0, last.last, "none", data=data, scores=scores, experiment=last.experiment, options=options)
+    whole = Launch("a", 0, last.last, "none", data=data, scores=scores, options=options)
+    return replace(whole, experiment=last.experiment, ema_class=last.ema_class, model_kind=last.model_kind)
 
 
 def assert_same(cluster, reference, *command):
     """Both runs give the same file. Only posthoc may warn, because there are so few snapshots."""
     for one in cluster, reference:
         assert one.read(*command, "-o", one.directory / "out.safetensors")[1] == "" or "posthoc" in command
-    np.testing.assert_equal(*(load_file(one.directory / "out.safetensors") for one in (cluster, reference)))
+    actual, expected = (load_file(one.directory / "out.safetensors") for one in (cluster, reference))
+    torch.testing.assert_close(actual, expected, rtol=0, atol=0)
 
 
 def scores_of(cluster):
@@ -148,6 +151,18 @@ LIVES = {
 @pytest.mark.parametrize("life", LIVES)
 def test_a_life_that_is_seldom_drawn(tmp_path, life, parallelism):
     play(tmp_path, "local", [replace(one, parallelism=parallelism, options=POSTHOC) for one in LIVES[life]])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("ema_class", ["ModelEMA", "AveragedModel", "EMAModel", "EMA"])
+@pytest.mark.parametrize("model_kind", ["bfloat16", "frozen and tied", "unusual buffers", "activation checkpointing"])
+def test_the_shards_of_each_class_and_model_move_to_other_nodes(tmp_path, ema_class, model_kind):
+    launches = [
+        Launch("ab", 0, 16, saves=[12], scores={8: 2, 16: 1}, is_killed=True),
+        Launch("bac", 12, 24, saves=[24], scores={20: 3}, data=OTHER_DATA),
+        Launch("a", 24, 32, data=OTHER_DATA),
+    ]
+    play(tmp_path, "local", [replace(one, ema_class=ema_class, model_kind=model_kind) for one in launches])
 
 
 @pytest.mark.long

@@ -22,6 +22,7 @@ with contextlib.suppress(ImportError):  # imported here once, and not by each ra
     import torch._dynamo
     import torch.distributed.checkpoint as dcp
     import torch.distributed.checkpoint._fsspec_filesystem
+    from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
     from torch.distributed.fsdp import fully_shard
     from torch.distributed.tensor import init_device_mesh
 
@@ -46,6 +47,8 @@ class Launch:
     before_close: object = None  # a function of the EMA and a client, whose result is reported
     options: dict = field(default_factory=dict)
     script: object = None  # a function to run instead of train()
+    ema_class: str = "ModelEMA"
+    model_kind: str = "plain"  # see new_net()
 
 
 class Net(nn.Module):
@@ -57,6 +60,35 @@ class Net(nn.Module):
         self.up, self.down = nn.Linear(12, 19, bias=False), nn.Linear(12, 19, bias=False)
         self.head, self.norm = nn.Linear(12, 19, bias=False), nn.BatchNorm1d(5).requires_grad_(False)
         self.head.weight = self.up.weight
+
+
+def new_net(kind):
+    net = Net().to(torch.bfloat16 if kind == "bfloat16" else torch.float32)
+    net.up.requires_grad_(kind != "frozen and tied")
+    if kind == "unusual buffers":
+        net.register_buffer("mask", torch.ones(3, 3, dtype=torch.bool))
+        net.register_buffer("cache", torch.ones(3), persistent=False)
+        net.register_buffer("empty", torch.ones(0))
+        net.same_norm = net.norm
+    if kind == "activation checkpointing":
+        net.down, net.head = checkpoint_wrapper(net.down), checkpoint_wrapper(net.head)
+    return net
+
+
+def new_ema(launch, model, optimizer):
+    """Returns the EMA, and a function that updates it."""
+    options = {"every": 1, "name": NAME, "timeout": 240, **launch.options}
+    if launch.ema_class == "AveragedModel":
+        ema = emad.torch.AveragedModel(model, **options)
+        return ema, lambda: ema.update_parameters(model)
+    if launch.ema_class == "EMAModel":
+        ema = emad.torch.EMAModel(model.parameters(), decay=0.9, module=model, optimizer=optimizer, **options)
+        return ema, lambda: ema.step(model.parameters())
+    if launch.ema_class == "EMA":
+        ema = emad.torch.EMA(model, beta=0.9, update_after_step=0, update_every=1, **options)
+        return ema, ema.update
+    ema = emad.torch.ModelEMA(model, optimizer=optimizer, **{"schedule": "constant:decay=0.9", **options})
+    return ema, lambda: ema.update(model)
 
 
 @torch.no_grad()
@@ -92,12 +124,11 @@ def parallel(net, launch):
 
 
 def train(launch, node, report):
-    net = Net()
+    net = new_net(launch.model_kind)
     model = parallel(net, launch)
     set_weights(net, launch, 0)
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
-    options = {"schedule": "constant:decay=0.9", "every": 1, "name": NAME, "timeout": 240, **launch.options}
-    ema = emad.torch.ModelEMA(model, optimizer=optimizer if launch.has_optimizer else None, **options)
+    ema, update = new_ema(launch, model, optimizer if launch.has_optimizer else None)
     client = emad.Client(timeout=240)
     if launch.first:
         state = {"model": net.state_dict(), **({"ema": ema.state_dict()} if launch.loads_ema else {})}
@@ -110,7 +141,7 @@ def train(launch, node, report):
         optimizer.step()
         ema.fence()
         set_weights(net, launch, step)
-        ema.update(model)
+        update()
         if step % 4:
             continue
         # The daemon would skip a snapshot while it writes the one before, which at real sizes is long ago.
@@ -126,8 +157,9 @@ def train(launch, node, report):
         dist.barrier()
     report["result"] = launch.before_close and launch.before_close(ema, client)
     state = ema.state_dict()
-    report.update(name=ema.name, updates=ema.updates, header=state.get("emad", {}).get("header"))
-    report["values"] = {name: local(value).numpy() for name, value in state["ema"].items()}
+    report.update(name=ema.name, header=state.get("emad", {}).get("header"))
+    if launch.ema_class == "ModelEMA":
+        report.update(updates=ema.updates, values={name: local(value).numpy() for name, value in state["ema"].items()})
     dist.barrier()
     if not launch.is_killed:
         ema.close()

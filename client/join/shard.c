@@ -156,8 +156,14 @@ static int missing_explain(const struct shard *shards, uint32_t count, const str
 int shards_choose(const struct shard *shards, uint32_t count, const struct shard *anchor, uint32_t *chosen,
 		  struct reason *reason)
 {
+	/*
+	 * Prefer the anchor to its equals. The marks of unsharded versions always match, even if one of them is of
+	 * another run, or of a step that a resume has abandoned.
+	 */
+	const struct shard *preferred = anchor->mark.is_unfinished ? NULL : anchor;
+
 	for (uint32_t index = 0; index < anchor->mark.count; index++) {
-		const struct shard *found = NULL;
+		const struct shard *found = preferred && preferred->mark.index == index ? preferred : NULL;
 
 		/*
 		 * Replicas may have different buffers. Take the lowest node, because a single daemon would have the

@@ -51,13 +51,17 @@ def draw_life(seed):
     options["posthoc"] = draw.choice([8, 8, None])
     hosts, first, saves, launches = HOSTS[: draw.choice([1, 2, 2, 2, 3])], 0, [], []
     ranks_per_node, has_optimizer, count = draw.choice([1, 1, 2]), draw.random() < 0.8, draw.choice([3, 3, 4])
+    # A job that evaluates at a fixed interval scores abandoned steps again, so several versions have the same step.
+    # A DDP node that has missed a launch cannot tell them apart unless the state names the run (see distributed.md).
+    scores_regularly = seed % 2 == 1 and (parallelism, disks, options["posthoc"]) != ("ddp", "local", None)
     for number in range(count):
         last = first // 8 * 8 + draw.choice([16, 24])
         steps = range(first + 4, last + 1, 4)
         launch = Launch(hosts, first, last, parallelism, ranks_per_node, has_optimizer=has_optimizer, options=options)
         launch.data = dict.fromkeys(range(first + 1, last + 1), number)
         launch.saves = draw.sample(steps, 2)
-        launch.scores = {step: draw.random() for step in draw.sample(steps, draw.choice([0, 1, 1, 2]) or not number)}
+        scored = steps if scores_regularly else draw.sample(steps, draw.choice([0, 1, 1, 2]) or not number)
+        launch.scores = {step: draw.random() for step in scored}
         launch.written = {step: [draw.randrange(len(hosts))] for step in draw.sample(steps, draw.randrange(3))}
         launch.is_killed = number < count - 1 and draw.random() < 0.7
         launches.append(launch)
@@ -138,6 +142,11 @@ LIVES = {
         Launch("ab", 0, 24, saves=[12], scores={8: 2, 16: 1}, is_killed=True),
         Launch("ac", 12, 32, saves=[32], scores={28: 3}, data=OTHER_DATA),
         Launch("ba", 32, 40, data=OTHER_DATA),
+    ],
+    "a host returns with an abandoned version of the best step": [
+        Launch("ab", 0, 24, saves=[12], scores={8: 3, 16: 2}, is_killed=True),
+        Launch("b", 12, 24, saves=[24], scores={16: 1}, data=OTHER_DATA),
+        Launch("a", 24, 32, data=OTHER_DATA),
     ],
     "all hosts are replaced": [
         Launch("ab", 0, 24, saves=[12], scores={8: 2, 16: 1}, is_killed=True),

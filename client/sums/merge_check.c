@@ -103,22 +103,20 @@ int merge_check_file(struct parts *parts, const char *path, bool is_sampled, str
 	return code;
 }
 
-static bool is_repeat(const struct part *a, const struct part *b, bool do_steps_differ)
+/* Equal steps prove nothing, because the checkpoints may be of different runs. */
+static bool is_repeat(const struct part *a, const struct part *b)
 {
-	if (a->weight == 0 || b->weight == 0)
-		return false;
-	return do_steps_differ && a->has_step && b->has_step ? a->step == b->step : a->checksum == b->checksum;
+	const bool do_steps_differ = a->has_step && b->has_step && a->step != b->step;
+
+	return a->weight != 0 && b->weight != 0 && !do_steps_differ && a->checksum == b->checksum;
 }
 
 void merge_check_repeats(struct parts *parts)
 {
-	/* If all checkpoints have the same step, they may come from different runs, so compare their values instead. */
-	const bool do_steps_differ = parts->items[0].step != parts->items[parts->count - 1].step;
-
 	for (uint32_t i = 1; i < parts->count && parts->items[i].checksum != 0; i++) {
 		const struct part *part = &parts->items[i], *first = parts->items;
 
-		while (first < part && !is_repeat(first, part, do_steps_differ))
+		while (first < part && !is_repeat(first, part))
 			first++;
 		if (strcmp(first->path, part->path) != 0)
 			warnings_add(&parts->warnings,

@@ -119,17 +119,19 @@ def test_last_and_best_are_named_if_they_repeat_a_checkpoint(merge, ending):
 
 
 @FILES
-def test_a_stored_step_shows_a_repeat_unless_all_files_have_it(ending):
-    paths = save({name: {**network().state_dict(), "step": step} for name, step in zip("abc", (1, 2, 2))}, ".pt")
+def test_equal_steps_are_a_repeat_only_with_equal_weights(ending):
+    states = {name: {**network().state_dict(), "step": step} for name, step in zip("abc", (1, 2, 2))}
+    paths = save({**states, "d": states["b"]}, ".pt")
     if ending != ".pt":
         for path in paths:
             emad.merge([path], path + ending)
         paths = [path + ending for path in paths]
-    with pytest.warns(emad.ResumeWarning, match="b.pt.*c.pt"):
+    with pytest.warns(emad.ResumeWarning, match="b.pt.*d.pt"):
         emad.merge(paths, None)
     with warnings.catch_warnings():
         warnings.simplefilter("error")
-        assert len(emad.merge(paths[1:], None).parts) == 2
+        assert len(emad.merge(paths[:3], None).parts) == 3
+        assert len(emad.merge(paths[1:3], None).parts) == 2
 
 
 @FORMATS

@@ -102,7 +102,7 @@ def repeat_warnings(positions: dict[Checkpoint, Position], names: Sequence[str])
         return
     seen: dict[tuple[Position, int], Checkpoint] = {}
     for checkpoint, position in positions.items():
-        checksum = 0 if position.step >= 0 else _sample_checksum(checkpoint.tensors[name] for name in names)
+        checksum = _sample_checksum(checkpoint.tensors[name] for name in names)
         first = seen.setdefault((position, checksum), checkpoint)
         if first.path != checkpoint.path:
             yield (

@@ -47,7 +47,8 @@ int service_admit(struct service *service, struct model *model, struct model *ot
 	/* Another registration was about to go on from the replaced model; it goes on from the new model instead. */
 	if (replaced && replaced->successor)
 		service_remove(service, replaced->successor);
-	if (replaced) {
+	/* A blank run is usually the job's own, which its constructor created before it loaded a checkpoint. */
+	if (replaced && !model_is_blank(replaced)) {
 		const struct event about = {
 			.severity = EVENT_NOTICE,
 			.kind = EVENT_MODEL_REMOVED,
@@ -60,8 +61,9 @@ int service_admit(struct service *service, struct model *model, struct model *ot
 		                    "%s: a new run replaces run %016" PRIx64 ", the previous run under this name",
 		                    model->name,
 		                    replaced->facts.average_id);
-		service_remove(service, replaced);
 	}
+	if (replaced)
+		service_remove(service, replaced);
 	/* The notice says under which id the previous run is archived, also if that run was only on disk. */
 	if (model->notice.report[0])
 		service_event(service, EVENT_NOTICE, model->name, 0, "%s: %s", model->name, model->notice.report);

@@ -91,3 +91,14 @@ def test_the_log_tells_the_story_of_a_run(own_daemon, emactl):
     assert own_daemon.stop() == 0
     own_daemon.start()
     assert own_daemon.said(r"on disk: (\d+) model")[1] == "1"
+
+
+def test_a_run_without_updates_is_not_said_to_be_replaced(own_daemon, name):
+    weights = {"w": np.ones(4, np.float32)}
+    with emad.Client(own_daemon.url) as client:
+        for steps in [], [1], [1]:
+            with client.trainer(name, weights, resume="never") as trainer:
+                for step in steps:
+                    trainer.push(step, weights, wait=True)
+    own_daemon.logged("started", 2)
+    assert own_daemon.log().count("replaces") == 1

@@ -14,6 +14,7 @@
 #include "client/sums/sum.h"
 #include "client/sums/tune_journal.h"
 #include "client/sums/tune_search.h"
+#include "proto/schedule/profile.h"
 #include "proto/util/name.h"
 #include "proto/util/number.h"
 #include "proto/wire/layout.h"
@@ -390,9 +391,8 @@ void emad_tune_info(struct emad_tune *tune, struct emad_tune_info *ret_info)
 const char *emad_tune_advice(struct emad_tune *tune)
 {
 	const struct emad_trial *best = tune_search_best(&tune->search);
-	/* posthoc= names the profiles so. The classes that take it also take schedule=, which Client.trainer does not.
-	 */
-	const bool is_of_class = strncmp(tune->snapshots->parts[0].profile, "posthoc-", strlen("posthoc-")) == 0;
+	/* The classes that take posthoc= also take schedule=, which Client.trainer does not. */
+	const bool is_of_class = profile_is_posthoc(tune->snapshots->parts[0].profile);
 	char std[NUMBER_BYTES_MAX], *at = tune->advice;
 
 	if (!best || is_flat(&tune->search, best))

@@ -241,6 +241,18 @@ uint64_t image_branch(const uint8_t *header, size_t header_bytes)
 	return strtoull(digits, NULL, 16);
 }
 
+uint64_t image_snapshot_interval(const char *header)
+{
+	static const char key[] = "\"emad.schedule\":\"", parameter[] = "snapshot=";
+	const char *schedule = strstr(header, key), *at;
+
+	if (!schedule)
+		return 0;
+	schedule += strlen(key);
+	at = memmem(schedule, strcspn(schedule, "\""), parameter, strlen(parameter));
+	return at ? strtoull(at + strlen(parameter), NULL, 10) : 0;
+}
+
 uint64_t image_header_end(const uint8_t *region, uint64_t data_offset)
 {
 	const uint8_t *brace = memrchr(region, '}', data_offset);

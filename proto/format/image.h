@@ -76,5 +76,8 @@ int image_header_write(const struct image *image, uint8_t *region, const struct 
  */
 uint64_t image_branch(const uint8_t *header, size_t header_bytes);
 
+/* The value of snapshot= in the schedule that a header names, or 0. The header must end with a NUL. */
+uint64_t image_snapshot_interval(const char *header);
+
 /* Finds the end of the JSON in a header, whose first data_offset bytes end with spaces. 0: there is no JSON. */
 uint64_t image_header_end(const uint8_t *region, uint64_t data_offset);

@@ -510,3 +510,8 @@ bool profiles_treat_alike(const struct profile *a, const struct profile *b, uint
 	}
 	return true;
 }
+
+bool profile_is_posthoc(const char *name)
+{
+	return strncmp(name, "posthoc-", strlen("posthoc-")) == 0;
+}

@@ -65,6 +65,9 @@ struct schedule profile_schedule(const struct profile *profile, int32_t rule);
 /* Whether as many profiles have the same names and schedules, and rules that come to the same for each of these tensors. */
 bool profiles_treat_alike(const struct profile *a, const struct profile *b, uint32_t count, const struct manifest *manifest);
 
+/* Whether a profile has one of the names that posthoc= gives to its profiles. */
+bool profile_is_posthoc(const char *name);
+
 /* Whether a name matches a pattern. At most pattern bytes * name bytes steps. */
 bool pattern_matches(const char *pattern, const char *name);
 

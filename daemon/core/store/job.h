@@ -162,6 +162,7 @@ struct snapshot_file {
 	uint64_t begun_step; /* unless they begin at this step or later, with the run's label; 0: no exception */
 	uint64_t interval, keep_count; /* see retention_decide */
 	struct thinned thinned;        /* result */
+	uint64_t superseded_step;      /* result: of the deleted snapshot of an earlier end of the run, or 0 */
 	uint64_t newest_step;          /* result of JOB_REWIND: of the files that stay, or NO_STEP */
 	int status;                    /* result; with 0 the message is a warning */
 	struct reason reason;

@@ -306,12 +306,37 @@ void snapshots_rewind_if_due(struct service *service, const struct instant *now,
 		snapshots_rewind(service, now, model, model->snapshots.rewind_step);
 }
 
+/* Returns the profiles of which snapshots_finish has yet to write the version that the run has ended with. */
+static uint32_t last_profiles(const struct model *model)
+{
+	const struct slot_header *newest;
+	uint32_t profiles = 0;
+
+	if (!model->snapshots.is_last_due || !model_is_closed(model) || model_is_blank(model) ||
+	    model_newest_is_old(model))
+		return 0;
+	newest = versions_newest(&model->versions);
+	for (uint32_t p = 0; p < model->geometry->profile_count; p++) {
+		const struct profile *profile = &model->geometry->profiles[p];
+		const struct snapshot_profile *kept = on_disk_snapshots(model, profile->name);
+		const uint64_t interval = profile->schedule.snapshot, final_step = model->facts.final_step;
+		const bool is_written = kept && kept->has_step && kept->step == newest->step;
+		const bool is_missed = final_step > newest->step && retention_due(final_step, newest->step, interval);
+		/* A post-hoc profile that has just been added to a resumed run counts its seed as one update. */
+		const bool has_averaged = newest->profiles[p].updates > 1;
+
+		if (!is_written && (is_missed || (interval > 0 && has_averaged && profile_is_posthoc(profile->name))))
+			profiles |= 1U << p;
+	}
+	return profiles;
+}
+
 bool snapshots_are_pending(const struct service *service, const struct model *model)
 {
 	LIST_EACH (job, &service->jobs, link)
 		if (job->kind == JOB_REWIND && !job->is_complete && strcmp(job->name, model->name) == 0)
 			return true;
-	return model->snapshots.writing || model->snapshots.waiting.version != 0;
+	return model->snapshots.writing || model->snapshots.waiting.version != 0 || last_profiles(model) != 0;
 }
 
 /* ---- new versions ------------------------------------------------------------------------------------------------ */
@@ -360,24 +385,13 @@ void snapshots_adopted(struct service *service, const struct instant *now, struc
 
 void snapshots_finish(struct service *service, const struct instant *now, struct model *model)
 {
-	const struct slot_header *newest;
-	uint32_t profiles = 0;
+	const uint32_t profiles = last_profiles(model);
 
 	if (!model->snapshots.is_last_due || !model_is_closed(model) || on_disk_busy(model))
 		return;
 	model->snapshots.is_last_due = false;
-	newest = versions_newest(&model->versions);
-	if (model_is_blank(model) || model_newest_is_old(model) || model->facts.final_step <= newest->step)
-		return;
-	profiles_sync(model);
-	for (uint32_t p = 0; p < model->geometry->profile_count; p++) {
-		const struct profile *profile = &model->geometry->profiles[p];
-		const struct snapshot_profile *kept = on_disk_snapshots(model, profile->name);
-		const bool is_written = kept && kept->has_step && kept->step == newest->step;
-
-		if (!is_written && retention_due(model->facts.final_step, newest->step, profile->schedule.snapshot))
-			profiles |= 1U << p;
-	}
+	if (profiles != 0)
+		profiles_sync(model);
 	begin(service, now, model, profiles);
 }
 
@@ -440,6 +454,10 @@ static void written(struct service *service, const struct instant *now, struct m
 
 		item_take(service, model, job->snapshots.step, item);
 		store_log_thinned(service, job, item->file.profile, &item->thinned);
+		if (item->superseded_step != 0)
+			event(service, EVENT_NOTICE, model, item->superseded_step, NULL,
+			      "%s/%s: deleted the snapshot of step %" PRIu64 ", at which the run no longer ends",
+			      model->name, item->file.profile, item->superseded_step);
 	}
 	snapshots->writing = false;
 	if (snapshots->skipped_count > 0 && service->counters.snapshots_written > written_count) {

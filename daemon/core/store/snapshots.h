@@ -39,7 +39,10 @@ void snapshots_published(struct service *service, const struct instant *now, str
  */
 void snapshots_adopted(struct service *service, const struct instant *now, struct model *model);
 
-/* If a run has finished, and a snapshot was due at one of the steps after its last push, writes its last version. */
+/*
+ * If a run has finished, writes the last version of its post-hoc profiles, and of any other whose snapshot was due at a
+ * step after the last push.
+ */
 void snapshots_finish(struct service *service, const struct instant *now, struct model *model);
 
 /* The disk is free: begins to write the version that has waited for it. */

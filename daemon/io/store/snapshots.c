@@ -13,14 +13,19 @@
 #include "daemon/io/store/snapshot_directory.h"
 #include "daemon/io/store/write.h"
 #include "proto/format/image.h"
+#include "proto/schedule/profile.h"
 
 static int failed(const struct snapshot_directory *directory, const char *what, const char *name)
 {
 	return files_failed(directory->workspace->place, directory->reason, what, name);
 }
 
-/* Reads the branch in the header of a file. 0: it names none. */
-static int branch_read(const struct snapshot_directory *directory, uint64_t step, uint64_t *ret_branch)
+/* What a file's header says. A member is 0 if the header lacks it or is damaged. */
+struct header_values {
+	uint64_t branch, interval;
+};
+
+static int header_read(const struct snapshot_directory *directory, uint64_t step, struct header_values *ret_values)
 {
 	char name[RETENTION_NAME_BYTES], *header = NULL;
 	struct reason why = {""};
@@ -29,7 +34,8 @@ static int branch_read(const struct snapshot_directory *directory, uint64_t step
 
 	retention_name_write(step, name);
 	code = files_header_read(directory->workspace->place, directory->fd, name, &header, &bytes, &why);
-	*ret_branch = code ? 0 : image_branch((const uint8_t *)header, bytes);
+	ret_values->branch = code ? 0 : image_branch((const uint8_t *)header, bytes);
+	ret_values->interval = code ? 0 : image_snapshot_interval(header);
 	free(header);
 	return code == 0 || code == STATUS_ECORRUPT ? 0 : reason_set(directory->reason, code, "%s", why.text);
 }
@@ -44,15 +50,15 @@ static int own_step_find(const struct snapshot_directory *directory, const struc
 	*ret_step = NO_STEP;
 	for (size_t i = directory->steps.count; i-- > 0 && *ret_step == NO_STEP;) {
 		const uint64_t step = directory->steps.items[i].step;
-		uint64_t branch;
+		struct header_values header;
 		int code;
 
 		if (step > job->step)
 			continue;
-		code = branch_read(directory, step, &branch);
+		code = header_read(directory, step, &header);
 		if (code)
 			return code;
-		if (lineage_may_have(&job->lineage, branch, step))
+		if (lineage_may_have(&job->lineage, header.branch, step))
 			*ret_step = step;
 	}
 	return 0;
@@ -77,6 +83,31 @@ static int others_move(struct snapshot_directory *directory, const struct job_sn
 	if (!code)
 		code = snapshot_directory_split(directory, own_step, decision.disowns_rest ? &nobody : NULL);
 	return code ? code : snapshot_directory_label(directory, &job->run);
+}
+
+/*
+ * Deletes the newest earlier file if it was written only because the run ended there, so that a job which is continued
+ * many times keeps one such file. The file's own interval decides, because the run may have another one by now.
+ */
+static void former_end_delete(struct snapshot_directory *directory, uint64_t step, struct snapshot_file *item)
+{
+	const size_t count = directory->steps.count;
+	const uint64_t end = count > 0 ? directory->steps.items[count - 1].step : step;
+	const uint64_t before = count > 1 ? directory->steps.items[count - 2].step : 0;
+	char name[RETENTION_NAME_BYTES];
+	struct header_values header;
+
+	if (end == step || header_read(directory, end, &header) != 0)
+		return;
+	if (header.interval == 0 || retention_due(end, before, header.interval))
+		return;
+	retention_name_write(end, name);
+	if (directory->workspace->place->calls->unlinkat(directory->fd, name, 0) != 0) {
+		(void)failed(directory, "cannot delete the old EMA snapshot", name);
+		return;
+	}
+	item->superseded_step = end;
+	directory->steps.count--;
 }
 
 /* A failure is only a warning: the new file is there. */
@@ -149,6 +180,8 @@ static int item_do(struct workspace *workspace, struct snapshot_file *item)
 	if (!code && job->kind == JOB_SNAPSHOT)
 		code = file_write(&directory, job->snapshots.step, &item->file);
 	if (!code && job->kind == JOB_SNAPSHOT) {
+		if (profile_is_posthoc(item->file.profile))
+			former_end_delete(&directory, job->snapshots.step, item);
 		thin(&directory, job->snapshots.step, item);
 		store_job_touch_snapshots(job, job->name, item->file.profile);
 	}

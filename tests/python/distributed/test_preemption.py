@@ -257,8 +257,8 @@ def test_shards_of_two_experiments_are_not_joined(tmp_path):
 
 @pytest.mark.long
 @pytest.mark.parametrize("hosts", ["a", "ab"])
-@pytest.mark.parametrize("last, step", [(30, 28), (29, 21)])
-def test_a_snapshot_that_is_due_after_the_last_copy_is_written(tmp_path, hosts, last, step):
+@pytest.mark.parametrize("last, step", [(30, 28), (29, 28)])
+def test_the_last_copy_of_a_finished_run_is_a_snapshot(tmp_path, hosts, last, step):
     cluster = Cluster(tmp_path, "local")
     cluster.launch(Launch(hosts, 0, last, options={"every": 7, "posthoc": 10}))
     assert max(int(path.stem) for path in cluster.files() if "snapshots" in path.parts) == step

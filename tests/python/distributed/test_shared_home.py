@@ -149,10 +149,47 @@ def test_a_run_that_is_no_longer_sharded_is_read_and_removed_whole(cluster, refe
     assert cluster.files() == rows_of(cluster, "list") == []
 
 
-def test_without_a_state_a_smaller_job_takes_the_shard_of_a_node_that_has_left(cluster):
-    options = {**JOB.options, "resume": "adapt", "former_urls": ["node://2"]}
-    reports = cluster.launch(Launch("cb", 16, 24, loads_ema=False, options=options))
-    assert [(one["warned"], one["updates"]) for one in reports] == [([], 24)] * 2
+@pytest.mark.parametrize(
+    "hosts, options",
+    [
+        ("cb", {"resume": "adapt", "former_urls": ["node://2"]}),
+        ("cb", {"resume": "adapt"}),
+        ("cb", {"resume": "must"}),
+        ("d", {"resume": "adapt"}),
+    ],
+)
+def test_without_a_state_a_smaller_job_takes_the_shards_of_the_nodes_that_have_left(cluster, hosts, options):
+    reports = cluster.launch(Launch(hosts, 16, 24, loads_ema=False, options={**JOB.options, **options}))
+    assert [(one["warned"], one["updates"]) for one in reports] == [([], 24)] * len(hosts)
+    if options["resume"] == "adapt":
+        assert sum("at step 16" in line for one in reports for line in one["logged"]) == 1
+    whole = Cluster(cluster.directory / "whole", "home")
+    whole.launch(replace(JOB, hosts="a", parallelism="none", last=24))
+    with emad.Client() as client, emad.Client(f"dir://{whole.state}") as expected:
+        for version in {}, {"best": "loss"}:
+            np.testing.assert_equal(values_of(client, **version), values_of(expected, **version))
+
+
+@pytest.mark.parametrize("hosts, ranks_per_node", [("a", 2), ("ab", 1)])
+def test_a_first_job_that_loads_another_librarys_ema_misses_no_scores(login, hosts, ranks_per_node):
+    launch = Launch(hosts, 100, 102, "ddp", ranks_per_node, script=requeued_rank.train_from_foreign_state)
+    for report in login.launch(launch):
+        assert (report["updates"], report["warned"]) == (102, [])
+        assert not [line for line in report["logged"] if "scores" in line]
+
+
+@pytest.mark.parametrize("hosts", ["cba", "ba"])
+def test_posthoc_reaches_the_end_on_all_nodes(login, hosts):
+    options = {"posthoc": 8}
+    login.launch(Launch("abc", 0, 12, saves=[12], options=options, before_close=requeued_rank.finish))
+    assert login.read("posthoc", "--std", "0.07", "--dry-run")[0]["step"] == 12
+    last = Launch(hosts, 12, 21, options=options, before_close=requeued_rank.finish)
+    login.launch(last)
+    whole = Cluster(login.directory / "whole", "home")
+    whole.launch(replace(last, hosts="a", first=0, parallelism="none"))
+    for one in login, whole:
+        assert one.read("posthoc", "--std", "0.07", "-o", one.directory / "out.safetensors")[0]["step"] == 21
+    np.testing.assert_equal(*(safetensors.load_file(one.directory / "out.safetensors") for one in (login, whole)))
 
 
 def test_a_later_ordinary_run_has_the_name(cluster, reference):

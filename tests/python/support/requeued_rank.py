@@ -166,6 +166,28 @@ def train(launch, node, report):
     return ema
 
 
+def finish(ema, client):
+    """Waits for the last snapshot as a script's exit does. The ranks of a launch do not exit, but are killed."""
+    ema.close()
+    dist.barrier()
+    while client.show(ema.name)["snapshot_pending"]:
+        time.sleep(0.005)
+
+
+def train_from_foreign_state(launch, node, report):
+    """Continues an EMA that YOLO's own class has saved."""
+    net = Net()
+    model = parallel(net, launch)
+    with emad.torch.ModelEMA(model, name=NAME, timeout=240) as ema:
+        ema.ema.load_state_dict(net.state_dict())
+        ema.updates = launch.first
+        for step in range(launch.first + 1, launch.last + 1):
+            set_weights(net, launch, step)
+            ema.update(model)
+        report["updates"] = ema.updates
+        dist.barrier()
+
+
 def daemons_of_this_host():
     wanted, found = f"--state-dir\0{os.environ['EMAD_STATE_DIR']}".encode(), []
     for process in Path("/proc").glob("[0-9]*"):

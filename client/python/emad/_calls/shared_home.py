@@ -11,7 +11,7 @@ import ctypes
 import os
 import secrets
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -19,6 +19,7 @@ from .. import _library
 from .._base.waiting import reported
 from .._connection import DIRECTORY_SCHEME, Connection, link_of
 from .._errors import Error
+from .._ranks.node_boxes import MARK
 
 
 class _Place(NamedTuple):
@@ -55,6 +56,19 @@ def node_url(rank: int, is_default: bool, gather: Callable[[Any], list[Any]]) ->
     sharing = [node for node in nodes if is_visible[daemons.index(node)]]
     is_shared = len(sharing) > 1 and daemons[rank] in sharing
     return f"node://{sharing.index(daemons[rank])}" if is_shared else None
+
+
+def departed_urls(client: Connection, shown: Mapping[str, Any], node_count: int) -> list[str]:
+    """Returns the URLs of the nodes' directories that the run's last launch used beyond the first `node_count`.
+
+    `client` is that of the job's first node, and `shown` is its result of show().
+    """
+    is_default = client.url == ("node://0" if node_count > 1 else None)
+    place = _place() if is_default else None
+    if place is None:
+        return []
+    before = shown.get("attributes", {}).get(MARK, {}).get("nodes", 1)
+    return [f"node://{node}" for node in range(node_count, before) if Path(place.state_dir, f"node-{node}").is_dir()]
 
 
 def stored_url(client: Connection, model: str, timeout: float | None) -> str | None:

@@ -66,7 +66,8 @@ class Options:
         attributes: JSON values that are stored with the EMA for its readers.
         wire: The dtype in which weights travel to a daemon on another host, as for ``Client.trainer``.
         group: The process group that holds the model, if it cannot be inferred, as with pipeline parallelism.
-        former_urls: The daemon URLs of nodes that have left the job. Only a resume without a saved state needs them.
+        former_urls: The daemon URLs of nodes that have left the job. Only a resume without a saved state needs them,
+            and in a shared state directory ``resume="adapt"`` and ``"must"`` find them.
         posthoc: Keep two extra EMAs, and snapshot both at this interval in steps. After the run, ``emactl tune`` uses
             the snapshots to find the best EMA length. Aim for 20 or more snapshots. The first update reports the cost
             in memory and disk.

@@ -18,6 +18,7 @@ import torch
 from .. import _library
 from .._calls import name_calls
 from .._calls import posthoc as _posthoc
+from .._calls.shared_home import departed_urls
 from .._client import Client, roll_back
 from .._connection import link_of
 from .._device.pieces import to_cpu
@@ -383,6 +384,18 @@ class Session:
             self.show()  # This fetches the run's other attributes, which must stay.
             self.registered().set_attributes({**(self._all_attributes() or {}), MARK: mark})
             self.mark = mark
+
+    def former_urls(self) -> list[str]:
+        """Returns the daemons of the nodes that have left the job.
+
+        Those of a shared directory need not be named. They are only looked for if the script asks to continue the
+        stored run, because a job that loads a state would start them for nothing.
+        """
+        plan, options = self.topology.plan, self.options
+        searches = not options.former_urls and options.resume in ("adapt", "must")
+        if searches and plan is not None and plan.is_first:
+            return departed_urls(self.client, self.show() or {}, plan.node_count)
+        return list(options.former_urls)
 
     def stored_mark(self, model: str | None = None) -> tuple[Mapping[str, Any], float]:
         """Returns the attribute `emad.nodes` of the newest version, and the time at which that was published.

@@ -181,7 +181,7 @@ class Actions:
         session, plan, found = self._session, self._session.topology.plan, None
         self.shards = None
         if plan is not None:
-            with stored_shards.connected(plan, session.client, list(session.options.former_urls)) as clients:
+            with stored_shards.connected(plan, session.client, session.former_urls()) as clients:
                 found = stored_shards.find(plan, clients, session.name, self.latest)
         if plan is None or found is None or (found.is_in_place and session.topology.has_other_nodes):
             session.join(resume, updates)
@@ -198,7 +198,7 @@ class Actions:
     def _reshard(self) -> None:
         session, plan = self._session, self._session.topology.plan
         if plan is not None and self.shards is not None:
-            with stored_shards.connected(plan, session.client, list(session.options.former_urls)) as clients:
+            with stored_shards.connected(plan, session.client, session.former_urls()) as clients:
                 self.shards = found = new_layout.find_repaired(plan, clients, session.name, self.latest)
                 if found and found.loss:
                     return

@@ -181,7 +181,7 @@ def of_shards(session: Session, latest: int | None) -> Held | None:
     weights = session.source.named()
     boxes = runs.view_of(session, weights)
     needs = dict(enumerate(plan.all_gather("the shards", {name: tuple(box.shape) for name, box in boxes.items()})))
-    with connected(plan, session.client, list(session.options.former_urls)) as clients:
+    with connected(plan, session.client, session.former_urls()) as clients:
         found = find_repaired(plan, clients, session.name, latest)
         stored = next(iter(found.sources.values())).profiles if found and found.sources else {}
         if found is None or main not in stored:

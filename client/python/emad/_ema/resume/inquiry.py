@@ -124,7 +124,7 @@ class Inquiry:
     ) -> tuple[Facts, Tensors]:
         """Returns the current facts, and the weights with which training begins."""
         session, weights = self._session, script.first_weights()
-        loaded = None if state is None else self._loaded(state)
+        loaded = None if state is None else self._loaded(state, script.has_read_state)
         known = replace(self._facts(occasion, script, job, state), loaded=loaded)
         if session.record.phase is Phase.FRESH:
             return replace(known, current=Run(0, is_created=True)), weights
@@ -215,15 +215,17 @@ class Inquiry:
         """Whether the script updates the EMA although no optimizer step was seen, as with a hand-written optimizer."""
         return job.is_updated and not (job.has_stepped or self._session.has_optimizer)
 
-    def _loaded(self, state: Incoming) -> Loaded:
+    def _loaded(self, state: Incoming, has_read_state: bool) -> Loaded:
         session, header, replicas = self._session, state.header, self._session.topology.replicas
         # In a multi-node DDP job, each node's daemon keeps its own copy of the EMA. A state of release 0.2.0 has the
         # ids of one of them, which say nothing about the others.
         is_copy = replicas is not None and replicas.elsewhere is not None
         is_of_copy = header is not None and header.name not in (session.name, name_of_run(header.name))
         has_ids = header is not None and (bool(header.runs) or header.spans_nodes) and not (is_copy or is_of_copy)
-        # torch.distributed.checkpoint drops the header, and with it the name.
-        has_name = not session.topology.is_alone if header is None else name_of_run(header.name) == session.name
+        # torch.distributed.checkpoint drops the header, and with it the name. Other states without a header come from
+        # another library's EMA, which has no history in emad.
+        may_lack_header = has_read_state and not session.topology.is_alone
+        has_name = may_lack_header if header is None else name_of_run(header.name) == session.name
         is_narrow = self.is_narrow(state)
         is_partial = is_narrow or not (header or session.profiles(rules=()).keys() <= state.profiles.keys())
         return Loaded(

@@ -117,7 +117,7 @@ def report(name: str, facts: Facts, decision: Decision, cause: str, archived_run
     is_guess = decision.is_guess or (
         reason is Reason.PROBABLY_OWN_STATE and facts.loaded is not None and facts.loaded.updates is None
     )
-    is_auto_resume = facts.resume == "auto" and before and not facts.updates
+    is_auto_resume = facts.resume in ("auto", "adapt") and before and not facts.updates
     is_exact, text = not is_guess, ""
     if decision.action is Action.START_NEW and reason in _NEW_RUN:
         is_exact = is_exact and facts.optimizer != "stepped"
@@ -131,8 +131,8 @@ def report(name: str, facts: Facts, decision: Decision, cause: str, archived_run
         )
         text += f"to restore them, run {rollback_command(name, None)} on each node"
     elif reason is Reason.NO_RUN and updates and facts.loaded is not None and facts.loaded.is_resumed:
-        text = f"Resuming the EMA at step {updates} from the loaded state; the run's earlier scores, best versions and "
-        text += "post-hoc snapshots are unavailable, because they are not in this state directory (EMAD_STATE_DIR)"
+        text = f"Resuming the EMA at step {updates} from the loaded state; any earlier scores, best versions and "
+        text += "post-hoc snapshots are unavailable, because the run is not in this state directory (EMAD_STATE_DIR)"
     elif reason is Reason.NO_EMA_OF_STEPS:
         steps = "steps" if facts.optimizer_steps is None else f"{facts.optimizer_steps} steps"
         is_exact = False

@@ -189,6 +189,7 @@ class Resumer:
 
     def state(self, with_values: bool) -> State:
         """Like Reader.state(), but returns the loaded state or initial values if the run is not open yet."""
+        self._pending.script.has_read_state = True
         self.prepare_read()
         if self.held is None:
             state = self._reader.state(self.read, with_values)

@@ -70,6 +70,8 @@ class Script:
         self.assigned: int | None = None
         """The update count that the script has assigned, if any."""
         self.is_edited = self.is_updated = False
+        self.has_read_state = False
+        """Whether the script has called state_dict(), as it must before torch.distributed.checkpoint.load()."""
         self.missing_profiles_warning = Once()
         self.missed = 0
         """The number of updates that were skipped because the run could not be opened."""

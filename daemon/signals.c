@@ -30,7 +30,7 @@ static const int WARNINGS[SIGNALS_WARNING_COUNT] = { SIGUSR1, SIGUSR2, SIGXCPU }
 static struct {
 	uv_async_t *wake;
 	atomic_int count, number, sender;
-	atomic_bool is_stop;
+	atomic_bool is_stop; /* 'emactl stop' has sent one, which `count` leaves out */
 } endings;
 
 void signals_stop(struct daemon *daemon)
@@ -103,10 +103,15 @@ static void leave_begin(struct daemon *daemon, int number)
 static void on_ending(uv_async_t *handle)
 {
 	struct daemon *daemon = handle->data;
+	int count = atomic_exchange(&endings.count, 0);
+	bool is_stop = atomic_exchange(&endings.is_stop, false);
 
-	for (int count = atomic_exchange(&endings.count, 0); count > 0; count--) {
-		if (daemon->ends_unused && !atomic_exchange(&endings.is_stop, false) &&
-		    !process_is_named(atomic_exchange(&endings.sender, 0), USERS_STOPPER_NAME)) {
+	if (count > 0 && process_is_named(atomic_exchange(&endings.sender, 0), USERS_STOPPER_NAME)) {
+		is_stop = true;
+		count--;
+	}
+	for (; count > 0; count--) {
+		if (daemon->ends_unused) {
 			/* This never hurries a daemon that is stopping: it may be writing the job's last checkpoint. */
 			leave_begin(daemon, atomic_load(&endings.number));
 		} else if (daemon->stopping) {
@@ -116,6 +121,9 @@ static void on_ending(uv_async_t *handle)
 			signals_stop(daemon);
 		}
 	}
+	/* Nor does 'emactl stop', whose sender cannot know whether the daemon has just begun to stop. */
+	if (is_stop && !daemon->stopping)
+		signals_stop(daemon);
 }
 
 static void ending_note(int number, siginfo_t *info, void *context)
@@ -124,11 +132,12 @@ static void ending_note(int number, siginfo_t *info, void *context)
 
 	(void)context;
 	atomic_store(&endings.number, number);
-	if (info->si_code == SI_QUEUE && info->si_value.sival_int == USERS_STOP_VALUE)
+	if (info->si_code == SI_QUEUE && info->si_value.sival_int == USERS_STOP_VALUE) {
 		atomic_store(&endings.is_stop, true);
-	else
+	} else {
 		atomic_store(&endings.sender, info->si_pid);
-	atomic_fetch_add(&endings.count, 1);
+		atomic_fetch_add(&endings.count, 1);
+	}
 	(void)uv_async_send(endings.wake);
 	errno = error;
 }

@@ -216,12 +216,7 @@ static void job_daemon_choose(struct own_daemon *own, bool may_leave_job)
 	own_daemon_move(own, choices[0]);
 }
 
-int own_daemon_find(struct own_daemon *ret_own, struct reason *reason)
-{
-	return own_daemon_find_node(0, ret_own, reason);
-}
-
-int own_daemon_find_node(uint32_t node, struct own_daemon *ret_own, struct reason *reason)
+static int node_find(uint32_t node, bool may_leave_job, struct own_daemon *ret_own, struct reason *reason)
 {
 	const int code = user_daemon_find(ret_own, reason);
 
@@ -236,17 +231,23 @@ int own_daemon_find_node(uint32_t node, struct own_daemon *ret_own, struct reaso
 			                  "shorter one");
 		sockets_name(ret_own);
 	}
-	job_daemon_choose(ret_own, true);
+	job_daemon_choose(ret_own, may_leave_job);
 	return 0;
 }
 
-int own_daemon_find_in_job(struct own_daemon *ret_own, struct reason *reason)
+int own_daemon_find(struct own_daemon *ret_own, struct reason *reason)
 {
-	const int code = user_daemon_find(ret_own, reason);
+	return node_find(0, true, ret_own, reason);
+}
 
-	if (code == 0)
-		job_daemon_choose(ret_own, false);
-	return code;
+int own_daemon_find_node(uint32_t node, struct own_daemon *ret_own, struct reason *reason)
+{
+	return node_find(node, true, ret_own, reason);
+}
+
+int own_daemon_find_in_job(uint32_t node, struct own_daemon *ret_own, struct reason *reason)
+{
+	return node_find(node, false, ret_own, reason);
 }
 
 bool own_daemon_serves(const struct own_daemon *own)
@@ -426,6 +427,11 @@ bool own_daemon_leave(const struct own_daemon *own)
 pid_t own_daemon_pid(const struct own_daemon *own)
 {
 	return holder_find(own, USERS_FILE_DAEMON);
+}
+
+bool own_daemon_is_ending(const struct own_daemon *own)
+{
+	return holder_find(own, USERS_FILE_ENDING) != 0;
 }
 
 bool own_daemon_is_abandoned(const struct own_daemon *own)

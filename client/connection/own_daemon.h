@@ -42,11 +42,11 @@ bool system_daemon_comes(void);
  */
 int own_daemon_find(struct own_daemon *ret_own, struct reason *reason);
 
-/* The same, but in a job it never finds the daemon outside, on which other jobs may depend. */
-int own_daemon_find_in_job(struct own_daemon *ret_own, struct reason *reason);
-
 /* As own_daemon_find, for the state directory of a node (node_daemon.h). Node 0 has the state directory itself. */
 int own_daemon_find_node(uint32_t node, struct own_daemon *ret_own, struct reason *reason);
+
+/* The same, but in a job it never finds the daemon outside, on which other jobs may depend. */
+int own_daemon_find_in_job(uint32_t node, struct own_daemon *ret_own, struct reason *reason);
 
 /* Sets the paths to those of the daemon in another runtime directory. */
 void own_daemon_move(struct own_daemon *own, const char *runtime_dir);
@@ -74,6 +74,9 @@ bool own_daemon_leave(const struct own_daemon *own);
 
 /* The daemon's process, while it starts, serves or ends. 0: there is none; -1: it is in another container. */
 pid_t own_daemon_pid(const struct own_daemon *own);
+
+/* Whether the daemon has begun to stop. */
+bool own_daemon_is_ending(const struct own_daemon *own);
 
 /* Notes that this process sends a request that writes to the daemon at this path (NULL: on another host), named or found. */
 void own_daemon_note_write(const char *socket_path);

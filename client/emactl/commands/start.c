@@ -12,6 +12,8 @@
 #include "client/emactl/requests/ask.h"
 #include "client/emactl/requests/user_daemons.h"
 #include "client/emactl/terminal/table.h"
+#include "client/stored/shared_home.h"
+#include "proto/system/user_settings.h"
 #include "proto/wire/users_file.h"
 
 #include <errno.h>
@@ -64,7 +66,7 @@ static int own_find(const struct emactl *emactl, struct own_daemon *ret_own)
 {
 	const char *named = daemon_url_named(emactl->url);
 	struct reason reason = {.text = ""};
-	const int code = own_daemon_find_in_job(ret_own, &reason);
+	const int code = own_daemon_find_in_job(0, ret_own, &reason);
 
 	if (named && (code || (!named_take(emactl, ret_own) && !state_directory_ask(emactl, ret_own))))
 		return output_error(emactl, EMAD_EARGUMENT,
@@ -159,45 +161,101 @@ static int averages_write(const struct emactl *emactl, const struct own_daemon *
 	                    emad_error(), (int)pid);
 }
 
-static int stop_run(struct emactl *emactl)
-{
-	int64_t deadline_ms = wait_deadline(arguments_limit_ms(emactl));
-	struct own_daemon own;
-	char others[256];
-	pid_t pid;
-	int status = own_find(emactl, &own);
+/* What 'emactl stop' has done so far. */
+struct stopping {
+	int64_t deadline_ms;
+	int status;             /* the first failure's exit status, or 0 */
+	struct own_daemon last; /* the last daemon that has stopped */
+	pid_t last_pid;         /* 0: none has */
+};
 
-	if (status)
-		return status;
-	pid = own_daemon_pid(&own);
-	if (pid == 0) {
-		user_daemons_describe(emactl, others, sizeof(others));
-		if (others[0])
-			output_note(emactl,
-				    "no per-user daemon is running here, but you have other daemons on this node: "
-				    "%s. To stop one, find its address with 'emactl status', and run 'emactl "
-				    "--socket ADDRESS stop'",
-				    others);
-		else if (user_directory_of(own.runtime_dir, others))
-			output_note(emactl, "no per-user daemon is running in this job");
-		else
-			output_note(emactl, "no per-user daemon is running");
-		return 0;
-	}
+/* Stops a running daemon, and waits for its end. Returns 0, or an exit status. */
+static int daemon_stop(const struct emactl *emactl, const struct own_daemon *own, pid_t pid, int64_t deadline_ms)
+{
+	int status;
+
 	if (pid < 0)
 		return output_error(emactl, -EPERM,
 		                    "the daemon at %s runs in another container: stop it from inside that container",
-		                    own.socket_path);
-	status = averages_write(emactl, &own, pid, deadline_ms);
+		                    own->socket_path);
+	status = averages_write(emactl, own, pid, deadline_ms);
 	if (status)
 		return status;
-	(void)sigqueue(pid, SIGTERM, (union sigval){.sival_int = USERS_STOP_VALUE});
-	if (daemon_end_wait(&own, pid, emactl->is_timeout_given ? wait_left_ms(deadline_ms) : EMACTL_PATIENCE_MS,
+	/* A daemon of release 0.3.2 or earlier would give up its final checkpoint at this signal. */
+	if (!own_daemon_is_ending(own))
+		(void)sigqueue(pid, SIGTERM, (union sigval){.sival_int = USERS_STOP_VALUE});
+	if (daemon_end_wait(own, pid, emactl->is_timeout_given ? wait_left_ms(deadline_ms) : EMACTL_PATIENCE_MS,
 			    !emactl->is_timeout_given))
 		return output_error(emactl, EMAD_ETIMEOUT,
 				    "the daemon (pid %d) is still writing its EMAs to disk, and will exit afterwards",
 				    (int)pid);
-	own_print(emactl, &own, pid, "stopped the daemon at");
+	return 0;
+}
+
+static void stopping_add(const struct emactl *emactl, struct stopping *stopping, const struct own_daemon *own)
+{
+	const pid_t pid = own_daemon_pid(own);
+	const int status = pid != 0 ? daemon_stop(emactl, own, pid, stopping->deadline_ms) : 0;
+
+	if (!stopping->status)
+		stopping->status = status;
+	if (pid == 0 || status)
+		return;
+	stopping->last = *own;
+	stopping->last_pid = pid;
+	if (!emactl->is_json)
+		own_print(emactl, own, pid, "stopped the daemon at");
+}
+
+/* On the later nodes of a sharded job, the shards are with the daemon of STATE_DIR/node-N (node_daemon.h). */
+static void stopping_add_nodes(const struct emactl *emactl, struct stopping *stopping, const char *state_dir)
+{
+	struct shared_home home;
+	struct own_daemon node;
+
+	if (shared_home_init(&home, state_dir) != 0)
+		stopping->status = output_error(emactl, -ENOMEM, "not enough memory to list %s", state_dir);
+	else
+		for (uint64_t i = 0; i < home.nodes.count; i++)
+			if (own_daemon_find_in_job(user_state_dir_node(home.nodes.items[i]), &node, NULL) == 0)
+				stopping_add(emactl, stopping, &node);
+	shared_home_finish(&home);
+}
+
+static void none_running_note(const struct emactl *emactl, const struct own_daemon *own)
+{
+	char others[256];
+
+	user_daemons_describe(emactl, others, sizeof(others));
+	if (others[0])
+		output_note(emactl,
+			    "no per-user daemon is running here, but you have other daemons on this node: "
+			    "%s. To stop one, find its address with 'emactl status', and run 'emactl "
+			    "--socket ADDRESS stop'",
+			    others);
+	else if (user_directory_of(own->runtime_dir, others))
+		output_note(emactl, "no per-user daemon is running in this job");
+	else
+		output_note(emactl, "no per-user daemon is running");
+}
+
+static int stop_run(struct emactl *emactl)
+{
+	struct stopping stopping = {.deadline_ms = wait_deadline(arguments_limit_ms(emactl))};
+	struct own_daemon own;
+	const int status = own_find(emactl, &own);
+
+	if (status)
+		return status;
+	if (!daemon_url_named(emactl->url))
+		stopping_add_nodes(emactl, &stopping, own.state_dir);
+	stopping_add(emactl, &stopping, &own);
+	if (stopping.status)
+		return stopping.status;
+	if (stopping.last_pid == 0)
+		none_running_note(emactl, &own);
+	else if (emactl->is_json)
+		own_print(emactl, &stopping.last, stopping.last_pid, "");
 	return 0;
 }
 
@@ -209,7 +267,9 @@ const struct command COMMAND_STOP = {
 		"Training continues without averaging, until 'emactl start' or the next program starts the daemon again.\n"
 		"In a batch job it stops only that job's daemon. --socket or EMAD_SOCKET selects another per-user daemon, by\n"
 		"the address that 'emactl start' or 'emactl status' has printed.\n"
-		"\nJSON: one object: url, state_dir, pid.\n",
+		"\nIf the nodes of a sharded job share a state directory, it also stops the daemon that has this node's\n"
+		"shards, so run it on each node. If a daemon is stopping already, it waits for its final checkpoint.\n"
+		"\nJSON: one object, of the last daemon that it has stopped: url, state_dir, pid.\n",
 	.examples = "  emactl stop\n",
 	.exits = "  0   it has stopped, or none was running\n"
 		 "  64  EMAD_SOCKET names no per-user daemon\n"

@@ -1,10 +1,16 @@
 """A job that ends in order leaves no claim behind, even if its daemon is killed as its last command exits."""
 
+import ctypes
+import os
+import shutil
+import signal
 import sys
 
 import pytest
 from batch_node import BatchNode, end_of, line_of, slurm
-from conftest import BUILD
+from conftest import BUILD, strace_works
+from life_cycle_checks import wait_until
+from test_own_daemon import STATE, sockets_of
 
 pytestmark = pytest.mark.long
 
@@ -20,6 +26,17 @@ for step in range(1, 8):
     trainer.push(step, {"w": np.ones(4, "f4")})
 """
 ENDINGS = {"closes": "trainer.close()", "exits": "", "fails": "raise SystemExit(1)"}
+STOP_VALUE = 0x656D6164  # USERS_STOP_VALUE in proto/wire/users_file.h
+# Pushes seven steps to the daemon of the URL argv[1], and stays until its input ends.
+HOLD = """
+import sys, emad, numpy as np
+client = emad.Client(sys.argv[1] or None)
+trainer = client.trainer("net", {"w": np.zeros(4, "f4")})
+for step in range(1, 8):
+    trainer.push(step, {"w": np.ones(4, "f4")}, wait=True)
+print(client.ping().pid, flush=True)
+sys.stdin.read()
+"""
 # The shell has no command to look for, so no time passes between the end of the program and the kill.
 THEN_KILL = '"$@" >output; read -r daemon <output; kill -KILL "$daemon"'
 
@@ -59,3 +76,44 @@ def test_a_command_that_writes_leaves_the_name_free(node):
     end_of(node.start(slurm(2), "sh", "-c", script, "sh", BUILD / "emactl", "import", "copy", "net.safetensors"))
     assert claims(node) == []
     assert {row["model"] for row in node.emactl(slurm(3), "list")} == {"net", "copy"}
+
+
+def steps_on_disk(state):
+    return [int(path.name.split("-")[0]) for path in state.glob("checkpoints/net/0*")]
+
+
+@pytest.mark.parametrize(
+    ("started", "job"),
+    [(None, {}), (None, slurm(1, 0)), (slurm(1, 0), slurm(1, 0)), (slurm(1), slurm(1, 0)), ({}, slurm(1, 0))],
+)
+def test_stop_finds_the_daemon_with_this_nodes_shards(node, started, job):
+    state = f"{node.home}{STATE}/node-3"
+    if started is not None:
+        node.emactl(started, "start")
+    other = int(line_of(node.python(slurm(2, 0), HOLD.replace('"net"', '"other"'), "node://3")))
+    daemon = int(line_of(node.python(job, HOLD, "node://3")))
+    (stopped,) = node.emactl(job, "stop")
+    assert (stopped["pid"] == daemon) == (not started)
+    assert steps_on_disk(node.home / state) == [7]
+    os.kill(other, 0)  # The other job's daemon is still running.
+    shutil.rmtree(sockets_of(state))
+
+
+@pytest.mark.skipif(not strace_works(), reason="needs strace")
+@pytest.mark.parametrize("options", [[], ["--foreground"]])
+def test_stop_does_not_hurry_a_daemon_that_is_stopping(node, options):
+    slow_disk = "strace", "-f", "-o", "/dev/null", "-e", "trace=fdatasync", "-e", "inject=fdatasync:delay_enter=500000"
+    node.start({}, *slow_disk, BUILD / "emactl", "start", *options)
+    wait_until((node.directory / "emad.sock").exists, "the daemon")
+    daemon = int(line_of(node.python({}, HOLD, str(node.directory / "emad.sock"))))
+
+    def signal_as_emactl():
+        """The daemon may begin to stop after emactl has checked that it has not."""
+        ctypes.CDLL(None).sigqueue(daemon, signal.SIGTERM, ctypes.c_void_p(STOP_VALUE))
+
+    signal_as_emactl()
+    state = node.home / STATE.lstrip("/")
+    wait_until(lambda: any(state.glob("checkpoints/net/*")), "the final checkpoint to begin")
+    signal_as_emactl()
+    node.emactl({}, "stop")
+    assert steps_on_disk(state) == [7]

@@ -13,6 +13,7 @@ CRASH_KILLS ?= 500
 SOAK_SECONDS ?= 60
 FAULTS_ROUNDS ?= 10
 LIVES ?= 300
+GPU_JOBS ?= 300
 EMAD_TEST_BASE_SEED ?= 1
 
 .PHONY: tests-build tests-run fuzz-run bench-run bench-large-run check-gpu
@@ -113,6 +114,7 @@ faults_jobs := $(patsubst %,faults:%,$(filter $(faults_longest),$(faults_program
 faults_needs := $(faults_programs) $(scarce_programs)
 network_jobs := $(patsubst %,python:%,$(call marked,network))
 preemption_jobs := python:tests/python/distributed/test_preemption.py:-k:uninterrupted
+random_gpu_jobs := python:tests/python/integrations/test_random_gpu_jobs.py
 mounts_jobs := python:tests/python/storage/test_network_mount.py
 released_files := $(wildcard tests/python/*/test_released*.py)
 # Files that have a target of their own run there. The longest file runs in two processes.
@@ -258,6 +260,9 @@ check-faults: ## Long tests: every allocation of a start fails, every bit of a c
 check-preemption: ## Long tests: LIVES (300) random jobs on several nodes are killed and requeued; half an hour
 	$(call set_up)
 	$(call run_with_python,preemption,EMAD_TEST_LIVES=0:$(LIVES))
+check-gpu-jobs: ## Long tests: GPU_JOBS (300) random jobs on two ranks of a simulated device, with default options; half an hour
+	$(call set_up)
+	+@PYTHON=$$(tests/setup.sh frameworks) && export PYTHON && EMAD_TEST_JOBS=0:$(GPU_JOBS) $(inner) tests-run SUITES=random_gpu
 check-mounts: ## Long tests: runs on two nodes, and the file commands, on a mount that behaves like NFS; needs root
 	$(call set_up,,mounts)
 	$(call run_with_python,mounts,EMAD_TEST_MOUNTS=1)

@@ -103,6 +103,7 @@ WORD = re.compile(r"\b[A-Za-z_]\w+\b")
 INCLUDE = re.compile(r'^#include "([^"]+)"', re.M)
 
 ENGINE_PART = re.compile(r"engine\.(session|pusher|reader|resumer|shadow)\b")
+WHOLE_STORE = re.compile(r"""get_group_store|_get_default_store\(|_whole_store|\b\w+Store\(|["']emad/""")
 SHADOWED = ("modules", "parameters", "named_parameters", "buffers", "named_buffers")
 # These call what the classes that they stand in for call, or try PyTorch out on a layer of their own.
 AS_THE_ORIGINALS = ("_models/own_function.py", "_adapters/diffusers.py", "_models/live.py")
@@ -208,6 +209,16 @@ def check_members(files: dict[str, str]) -> list[str]:
     ]
 
 
+def check_store_keys(files: dict[str, str]) -> list[str]:
+    """torchrun keeps its store when it restarts the ranks, so a key without the launch may hold a stale value."""
+    return [
+        f"{path}: {found} bypasses rendezvous.store(), which puts the launch into every key"
+        for path, text in files.items()
+        if path.startswith(PACKAGE) and path.endswith(".py") and not path.endswith("_ranks/rendezvous.py")
+        for found in WHOLE_STORE.findall(text)
+    ]
+
+
 def circles(edges: Edges) -> list[list[str]]:
     """Modules that call each other, however long the way (Tarjan's strongly connected components)."""
     found: list[list[str]] = []
@@ -310,6 +321,11 @@ if __name__ == "__main__":
         ),
         lint.Rule("members", check_members, {PACKAGE + "_models/planted.py": "list(model.buffers())\n"}),
         lint.Rule("adapters", check_adapters, {PACKAGE + "_adapters/planted.py": "self._engine.pusher.count\n"}),
+        lint.Rule(
+            "store keys", check_store_keys,
+            {PACKAGE + "_group/planted.py": "store = torch.distributed.group.WORLD.get_group_store()\n"},
+            {PACKAGE + "_group/planted.py": 'store.add(f"emad/made/{name}", 1)\n'},
+        ),
         lint.Rule(
             "circles", check_circles,
             {"daemon/io/a.c": "int one(void)\n{\n\treturn two();\n}\n", "daemon/io/b.c": "int two(void)\n{\n\treturn one();\n}\n"},

@@ -25,7 +25,7 @@ IDLE_CLIENT = types.SimpleNamespace(status=lambda: {"memory_bytes": 0})
 @pytest.fixture
 def store(monkeypatch):
     made = torch.distributed.HashStore()
-    monkeypatch.setattr(rendezvous, "store", lambda: made)
+    monkeypatch.setattr(rendezvous, "store", lambda is_marked=False: made)
     return made
 
 
@@ -101,16 +101,6 @@ def test_a_collective_that_pytorch_gives_up_says_whom_it_lacked(store):
         raise RuntimeError("Timed out")
 
 
-def test_a_rank_that_was_there_before_a_restart_is_missed_after_it(store):
-    before = Meeting("start", 1, NAMES)
-    with before.collective():
-        pass
-    before.leave()
-    lacked = pytest.raises(RuntimeError, match=r"given up waiting for rank 1 at node 1 \(b\)")
-    with lacked, Meeting("start", 0, NAMES).collective():
-        raise RuntimeError("Timed out")
-
-
 @pytest.fixture
 def store_that_has_gone():
     """The other ranks' end of it: the first rank had it."""
@@ -124,7 +114,7 @@ def store_that_has_gone():
 
 
 def test_a_first_rank_that_has_ended_is_no_rank_that_is_late(monkeypatch, store_that_has_gone):
-    monkeypatch.setattr(rendezvous, "store", lambda: store_that_has_gone)
+    monkeypatch.setattr(rendezvous, "store", lambda is_marked=False: store_that_has_gone)
     with pytest.raises(emad.TimeoutError, match="the rank that coordinates the job cannot be reached"):
         Meeting("average", 1, NAMES).await_all("the average", 7, 600)
 

@@ -8,7 +8,6 @@ import pytest
 import torch
 import torch.distributed as dist
 from emad._adapters.for_callbacks import CallbackEMA
-from emad._group import copies
 from emad._ranks import rendezvous
 
 LATEST = {"schedule": "constant:decay=0"}
@@ -88,17 +87,6 @@ def unmarked_shards_bring_one_warning(rank):
         assert train(layer(), [1, 1], name=f"{kind}-alike", **options)[1:] == (True, 0)
 
 
-def digests_of_an_earlier_start_do_not_count():
-    for value in (1.0, 2.0):
-        copies._counts.clear()
-        with warnings.catch_warnings():
-            warnings.simplefilter("error")
-            copies.Copies(dist.group.WORLD, "again").check.update(
-                "again", 0, lambda one: {"all": [one]}, torch.tensor([value])
-            )
-        dist.barrier()
-
-
 @pytest.mark.long
 @pytest.mark.skipif(not dist.is_available(), reason="this PyTorch has no process groups")
 def test_no_rank_gets_the_shard_of_another_one_in_silence(tmp_path):
@@ -118,5 +106,4 @@ if __name__ == "__main__":
     marked_shards_have_their_own_emas(dist.get_rank())
     marks_without_parallelism_mean_nothing()
     unmarked_shards_bring_one_warning(dist.get_rank())
-    digests_of_an_earlier_start_do_not_count()
     dist.destroy_process_group()

@@ -37,6 +37,7 @@ from lightning.pytorch import strategies
 from lightning.pytorch.callbacks import ModelCheckpoint
 from ranks import run_ranks
 from resume_cases import Case, pairwise
+from simulated_lightning import Simulated, SimulatedDDP
 from test_callback_resume import (
     AXES,
     SAVED,
@@ -70,20 +71,6 @@ ALL = [
     and (case.dtype == "float32" or DEVICE == "cuda")  # the simulated device has no normalization for 16 bits
 ]
 PAIRWISE = pairwise(ALL)
-
-
-class Simulated(pl.accelerators.CPUAccelerator):
-    def setup_device(self, device: torch.device) -> None:
-        pass
-
-    @staticmethod
-    def get_parallel_devices(devices: int) -> list[torch.device]:
-        return [torch.device(DEVICE, index) for index in range(devices)]
-
-
-class SimulatedDDP(strategies.DDPStrategy):
-    def determine_ddp_device_ids(self) -> None:
-        """With them Lightning would ask CUDA for a stream."""
 
 
 class TensorParallel(Scored):

@@ -68,3 +68,19 @@ def run_ranks(daemon, arguments, world=2, nodes=(), seconds=WAIT_SECONDS):
         for rank in range(world)
     ]  # fmt: skip
     return all_said(processes, seconds)
+
+
+class KeptStore:
+    """A store that outlives the ranks, as that of torchrun does."""
+
+    def __init__(self):
+        if not hasattr(torch.distributed.Store, "list_keys"):
+            pytest.skip("this torch cannot list a store's keys")
+        self.store = torch.distributed.TCPStore("127.0.0.1", 0, None, True, wait_for_workers=False)
+
+    def next_launch(self):
+        """Returns the environment in which ranks use this store."""
+        for key in self.store.list_keys():
+            if "emad/" not in key:  # gloo itself would connect to stale addresses
+                self.store.delete_key(key)
+        return {"TORCHELASTIC_USE_AGENT_STORE": "True", "MASTER_PORT": str(self.store.port)}

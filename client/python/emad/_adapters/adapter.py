@@ -43,7 +43,7 @@ class Adapter:
 
         With ``every="auto"`` this is 1 until emad has chosen an interval.
         """
-        return self._engine.every.value
+        return self._engine.every.settled(self._engine.name)
 
     @property
     def report(self) -> str:

@@ -5,6 +5,7 @@ During a training step, only invalid arguments raise. Any other failure produces
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping
@@ -17,6 +18,8 @@ from .._device.accelerator import is_recording
 from .._device.host_memory import HostMemory
 from .._device.push import DevicePusher, device_of
 from .._errors import ChangedError, Error, LimitError, ManifestError
+from .._models.optimizers import weakly
+from .._push import pace
 from .._push.arguments import Enclosure, enclosure_of
 from .._push.every import Every, Stopwatch, auto_decay
 from .._push.missed import Counts
@@ -46,7 +49,11 @@ class Pusher:
     def __init__(self, session: Session, turns: Turns) -> None:
         self._session, self._source, self._turns = session, session.source, turns
         options = session.options
-        self.every = Every(None if options.every == "auto" else options.every)
+        given = None if options.every == "auto" else options.every
+        self.every = Every(given, session.topology, weakly(self._on_new_every))
+        self.announce: Callable[[], object] = lambda: None
+        """Under DDP, sends the EMA's status, which includes the interval, to the replicas that read the EMA."""
+        self._trial_step = 0  # The step of the last update before every="auto" was chosen.
         self.trouble = Trouble()
         self.is_asynchronous = False
         """Whether update() may return before the weights are copied. optimizer.step() then waits for the copy."""
@@ -78,6 +85,7 @@ class Pusher:
         if self._session.trainer is not None and self._device is None:
             tensors = self._source.tensors()
             self._follow_device(tensors, range(len(tensors)))
+        self.every.set_timed(self._is_timed)
 
     def limit_every(self) -> bool:
         """Lowers the number of updates between copies, if every="auto" chose it and it has become too large.
@@ -86,6 +94,7 @@ class Pusher:
         Returns whether the number was lowered.
         """
         every, session = self.every, self._session
+        every.before_call(session.name)
         before = every.value
         if before == 1 or not every.is_auto:
             return False
@@ -141,6 +150,7 @@ class Pusher:
                 with self._stopwatch:
                     self._snapshot(session.registered(), count, enclosure)
         self._measure(is_due)
+        self._after_call()
 
     def fence(self) -> None:
         """Waits until the last update has finished reading the weights, so that they may be changed."""
@@ -180,6 +190,7 @@ class Pusher:
             self._early.append(is_refused)
         if refusal is not None:
             self.warn_failure(refusal)
+        self._after_call()
 
     @property
     def is_recovering(self) -> bool:
@@ -332,22 +343,31 @@ class Pusher:
 
     @property
     def _is_timed(self) -> bool:
-        """Whether the weights are on a GPU. Only then does every="auto" time the copies to choose an interval."""
-        if self._session.topology.follows:
-            return device_of(self._source.tensors()[:1]) is not None
+        """Whether this rank copies from a GPU. Only then does every="auto" time the copies to choose an interval."""
         return self._device is not None
 
     def _measure(self, is_due: bool) -> None:
         session, cost = self._session, (self._device or self._stopwatch).take_cost()
-        if self.every.chosen is None and self._is_timed:
-            self.every.choose(
-                session.name,
-                cost,
-                self._auto_decay,
-                lambda mine: session.topology.agree_on_every(mine, session.client.timeout),
-            )
-        elif not self.trouble.warning.is_reported:
+        self.every.set_timed(self._is_timed)
+        is_trial = self.every.measure(session.name, cost, self._auto_decay)
+        if not (is_trial or self.trouble.warning.is_reported):
             self.every.watch(session.name, cost, is_due)
+
+    def _after_call(self) -> None:
+        session = self._session
+        if self.calls == pace.TRIAL_UPDATES:
+            self._trial_step = session.record.pushed_step
+        self.every.after_call(session.name, self.calls, self._auto_decay)
+
+    def _on_new_every(self, before: int) -> None:
+        session = self._session
+        with session.lock, contextlib.suppress(Error, RuntimeError):  # No failure of the EMA may stop training.
+            if not session.topology.follows:
+                self.announce()
+            elif self.every.value > before:
+                # This replica may have been ahead of rank 0. Reads must not wait for a step that rank 0 has skipped.
+                due_step = max(self.step_of(session.record.count.updates), self._trial_step)
+                session.commit(pushed_step=min(session.record.pushed_step, due_step))
 
     def _auto_decay(self) -> float:
         return auto_decay(f"{name}={text}" for name, text in self._session.profiles().items())

@@ -369,6 +369,7 @@ class Reader:
         if self._pusher.is_in_step:
             self._pusher.check_stall()
         if session.topology.follows:
+            self._pusher.every.settled(session.name, waits=False)
             await_step(session.client, session.name, session.record.pushed_step, timeout, self._is_rolled_back)
             return
         trainer = session.registered()
@@ -385,6 +386,7 @@ class Reader:
         """Like _flush(), but if `timeout` is None, it waits longer for late ranks, which may be saving a checkpoint."""
         session, patience = self._session, None
         warning_due = time.monotonic() + session.client.timeout
+        self._pusher.every.settled(session.name, waits=timeout is None)  # The interval says which step to wait for.
         while timeout is None and self._may_wait_for_peers():
             # Flush with a short timeout, and then check which ranks are late. A hung daemon cannot keep this loop
             # going, because the request that _late_ranks() sends to it would raise.

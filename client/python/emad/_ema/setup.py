@@ -75,7 +75,6 @@ class _Connector:
 
         url = options.client.url if options.client else options.url
         self._node_url = node_url(torch.distributed.get_rank(options.group), not url, gather)
-        start.leave()
 
     def connect(self) -> Client:
         options = self._options

@@ -15,6 +15,7 @@ from .._group.copies import Copies
 from .._group.replica_check import ReplicaCheck
 from .._group.shards import Plan
 from .._models.optimizers import FirstStep
+from .._push.every import Choice
 from .source import Tensors
 from .trainer import EngineTrainer
 
@@ -87,9 +88,22 @@ class Topology:
         """
         return {} if self.has_other_nodes else self.share(weights)[0]
 
-    def agree_on_every(self, mine: int, timeout: float) -> int:
-        """Returns the interval that all processes use for every="auto". This is a collective."""
-        return max(self.gather("every", mine))
+    @property
+    def takes_every(self) -> bool:
+        """Whether this rank takes the interval of every="auto" from rank 0, and has no say in it."""
+        return self.replicas is not None and not self.is_first
+
+    def report_choice(self, choice: Choice) -> None:
+        """Lets the other ranks know how far this one is with every="auto", without waiting for them."""
+
+    def choice_of_rank_0(self, waits: bool) -> Choice:
+        """Returns what rank 0 has reported. Call it only if `takes_every` is set."""
+        assert self.replicas is not None
+        return self.replicas.choice_of_rank_0(waits)
+
+    def agree_on_every(self, mine: int) -> int | None:
+        """Returns the largest proposal of the ranks that hold shards, where 0 is none, or None if they cannot meet."""
+        return mine
 
     def first_step(self, mine: FirstStep) -> FirstStep:
         """Returns the memory to report to the daemon as needed by the first training step. This is a collective.
@@ -144,8 +158,8 @@ class Replicated(Topology):
     def share_start(self, weights: Tensors) -> Tensors | None:
         return self.replicas.share(weights)
 
-    def agree_on_every(self, mine: int, timeout: float) -> int:
-        return self.replicas.of_first("every", mine, timeout)
+    def report_choice(self, choice: Choice) -> None:
+        self.replicas.report_choice(choice)
 
     def first_step(self, mine: FirstStep) -> FirstStep:
         return FirstStep(mine.sure * self._local_count, mine.likely * self._local_count)
@@ -181,6 +195,12 @@ class Sharded(Topology):
 
     def together(self, work: Callable[[], T], what: str) -> T:
         return self.plan.together(work, what)
+
+    def report_choice(self, choice: Choice) -> None:
+        self.plan.proposals.set_measuring(choice.is_measuring)
+
+    def agree_on_every(self, mine: int) -> int | None:
+        return self.plan.proposals.largest(mine, OTHERS_SECONDS)
 
     def first_step(self, mine: FirstStep) -> FirstStep:
         """Returns the memory that the first training step allocates, averaged over this node's ranks.

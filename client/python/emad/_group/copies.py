@@ -6,9 +6,6 @@ each host has its own daemon, the first rank on each host updates a copy of the 
 
 Rank 0 writes another note whenever the other ranks must read the EMA from a different source: after it loads a
 state_dict, and once it has decided whether to resume the run (see _ema/resume/replicas.py).
-
-The store may hold stale notes, because torchrun keeps it when it restarts the ranks. A note is therefore valid only
-while the EMA object that wrote it still exists.
 """
 
 from __future__ import annotations
@@ -32,6 +29,7 @@ import torch
 from .._connection import deadline_of
 from .._errors import Error, NoModelError, NoVersionError, TimeoutError
 from .._models.members import parameters_in
+from .._push.every import Choice, Stage
 from .._ranks import rendezvous
 from .._ranks.meeting import warn_if_slow
 from .._ranks.patience import Patience
@@ -154,10 +152,10 @@ def replicas_of(name: str | None, shapes: Mapping[str, Sequence[int]]) -> Any:
     if store is None:
         return None
     digest = zlib.crc32(repr(sorted((tensor, tuple(shape)) for tensor, shape in shapes.items())).encode())
-    made, number = f"emad/made/{digest:x}/{name}", count_of("made")
+    made, number = f"made/{digest:x}/{name}", count_of("made")
     if torch.distributed.get_rank() == 0:
         store.add(made, 1)
-        store.add(f"emad/made/{number}", 1)
+        store.add(f"made/{number}", 1)
         return torch.distributed.group.WORLD
     # Rank 0 may be late because its daemon is still creating an earlier EMA. Patience extends the timeout while the
     # daemon makes progress.
@@ -175,7 +173,7 @@ def replicas_of(name: str | None, shapes: Mapping[str, Sequence[int]]) -> Any:
     ):
         while not store.add(made, 0) and has_time_left():
             # Rank 0 has created a different EMA. It may still create this one next, so wait a little longer.
-            if store.add(f"emad/made/{number}", 0):
+            if store.add(f"made/{number}", 0):
                 deadline = min(deadline, time.monotonic() + _OTHER_SECONDS)
             time.sleep(_NOTE_POLL_SECONDS)
         if store.add(made, 0):
@@ -202,7 +200,7 @@ class Copies:
         first = torch.distributed.get_global_rank(group, 0)
         # The prefix of this EMA's keys in the store. It includes a counter, so that two EMAs that are created with the
         # same name do not read each other's notes. The script may update the two in any order.
-        self._key = f"emad/{first}/{count_of(f'{first}/{name}')}/{name}"
+        self._key = f"{first}/{count_of(f'{first}/{name}')}/{name}"
         self.check = ReplicaCheck(self._key)
         before = torch.distributed.get_global_rank(group, max(0, torch.distributed.get_rank(group) - 1))
         # The difference in global rank to the previous replica. The ranks in between hold other parts of the model.
@@ -218,8 +216,6 @@ class Copies:
         """Whether this rank updates a copy of the EMA in the state directory that has rank 0's run."""
         if self.is_first:
             self._set("launch", secrets.randbits(63))
-            for topic in "daemons", "sharing", "scoring":  # torchrun keeps the store when it restarts the ranks
-                self._set(topic, 0)
 
     def launch(self) -> int:
         """Returns a random number that rank 0 has drawn for this start of the job."""
@@ -336,10 +332,7 @@ class Copies:
             last = self._last
             is_there = store is not None and last is not None and last[1].is_there(client, last[0].model)
             while is_there and store.add(f"{self._read_key}/{number}/written", 0):
-                note, writer = _note_at(store, f"{self._read_key}/{number}")
-                if not self._is_same_writer(writer):  # the note is left over from an earlier launch
-                    return
-                yield note
+                yield _note_at(store, f"{self._read_key}/{number}")[0]
                 number += 1
         except TimeoutError:  # swallowing it would only make the caller's next request time out too
             raise
@@ -373,32 +366,20 @@ class Copies:
         self.is_first, self.elsewhere = True, (note, writer)
         return None
 
-    def of_first(self, topic: str, mine: int, seconds: float) -> int:
-        """Broadcasts an integer through the store: each rank passes its own value as `mine`, and gets rank 0's.
+    def report_choice(self, choice: Choice) -> None:
+        """Publishes how far rank 0 is with every="auto". It waits for nobody, because rank 0 may be alone."""
+        with contextlib.suppress(RuntimeError):  # The store may be gone, and no failure of the EMA may stop training.
+            self._set("every", ((choice.every or 0) * len(Stage) + choice.stage) * 2 + choice.is_measuring)
 
-        Rank 0 does not wait for the other ranks, because it may be the only one that calls this.
-        """
-        store, key = rendezvous.store(), _next(f"{self._key}/{topic}")
-        if store is None:
-            raise Error(
-                "the process group has no store (such as a TCPStore), so the ranks cannot agree on how often to "
-                "update the EMA: pass a number as every="
-            )
-        if self.is_first and self.elsewhere is None:
-            store.set(key, str(mine))
-            return mine
-        seconds = max(seconds, _NOTE_SECONDS_MIN)
-        patience = Patience(seconds)
+    def choice_of_rank_0(self, waits: bool) -> Choice:
+        """Returns what rank 0 has last passed to report_choice(). With `waits`, it lets rank 0 finish measuring."""
+        deadline = time.monotonic() + _NOTE_SECONDS_MIN * waits
         while True:
-            try:
-                store.wait([key], datetime.timedelta(seconds=seconds))
-                return int(store.get(key))
-            except RuntimeError:
-                if not patience.renew():
-                    raise
-
-    def _is_same_writer(self, writer: Writer) -> bool:
-        return self._last is not None and bool(writer.token) and writer.token == self._last[1].token
+            rest, is_measuring = divmod(self._add("every", 0), 2)
+            if not is_measuring or time.monotonic() >= deadline:
+                every, stage = divmod(rest, len(Stage))
+                return Choice(every or None, Stage(stage), bool(is_measuring))
+            time.sleep(_BEGIN_SECONDS)
 
     def _key_at(self, instance: int) -> str:
         """Returns the key prefix of the notes for the ranks that use the given daemon."""
@@ -413,15 +394,13 @@ class Copies:
                 "on rank 0 only, and read it on other ranks with Client.view()"
             )
         with warn_if_slow("the EMA", lambda: "rank 0, which must create or load it too"):
-            note, writer = _await_note(client, store, f"{key}/{_counts.get(key, 0) + 1}", seconds, self._is_same_writer)
+            note, writer = _await_note(client, store, f"{key}/{_counts.get(key, 0) + 1}", seconds)
         count_of(key)  # count the note only once it is read, so that a retry after a timeout waits for the same one
         self._last = note, writer
         return note, writer
 
 
-def _await_note(
-    client: Client, store: Any, key: str, seconds: float, is_known: Callable[[Writer], bool] = lambda _: False
-) -> tuple[Note, Writer]:
+def _await_note(client: Client, store: Any, key: str, seconds: float) -> tuple[Note, Writer]:
     patience, work = Patience(seconds), _work_of(client)
     deadline = patience.deadline
     while True:
@@ -440,12 +419,7 @@ def _await_note(
                 f"rank 0 has not created or loaded this EMA in {seconds:g} s; under DDP, create and load the EMA on "
                 "rank 0 too"
             ) from error
-        note, writer = _note_at(store, key)
-        is_checked = note.is_registered and not is_known(writer)
-        is_accepted = not is_checked or writer.is_there(client, note.model) or time.monotonic() >= deadline
-        if is_accepted:
-            return note, writer
-        time.sleep(_NOTE_POLL_SECONDS)
+        return _note_at(store, key)
 
 
 def _work_of(client: Client) -> tuple[int, int] | None:

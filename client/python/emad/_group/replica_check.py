@@ -41,13 +41,7 @@ class ReplicaCheck:
         self._is_result_pending = False
         self._last = -1  # the update of the last comparison
         if self._next:
-            self._rank, self._world = torch.distributed.get_rank(), torch.distributed.get_world_size()
-            self._key += f"/{self._world}"
-            # torchrun keeps its key-value store when it restarts the ranks. Count this rank's starts and put that
-            # number in the keys, so that parameter hashes from before a restart are ignored.
-            self._start = rendezvous.ask(
-                lambda store: store.add(f"{self._key}/starts/{self._rank}", 1), _ANSWER_SECONDS
-            )
+            self._world = torch.distributed.get_world_size()
 
     def update(self, name: str, step: int, replicated: Callable[[Any], Replicated], target: Any) -> None:
         """Counts an update, and compares the parameters if that is due. Call it before the weights are pushed."""
@@ -79,16 +73,14 @@ class ReplicaCheck:
             self._compare(name, {})
 
     def _count_finished(self, amount: int) -> int | None:
-        return rendezvous.ask(lambda store: store.add(f"{self._key}/{self._start}/finished", amount), _ANSWER_SECONDS)
+        return rendezvous.ask(lambda store: store.add(f"{self._key}/finished", amount), _ANSWER_SECONDS)
 
     def _compare(self, name: str, digests: Mapping[str, int]) -> None:
         def differences(store: Any) -> int:
             count = 0
             for label, digest in digests.items():
-                fastest = rendezvous.set_default(store, f"{self._key}/{self._start}/{label}", f"{self._rank} {digest}")
-                rank, first = map(int, fastest.split())
-                count += first != digest and store.add(f"{self._key}/starts/{rank}", 0) == self._start
-            return int(store.add(f"{self._key}/{self._start}/differences", count))
+                count += int(rendezvous.set_default(store, f"{self._key}/{label}", str(digest))) != digest
+            return int(store.add(f"{self._key}/differences", count))
 
         if rendezvous.ask(differences, _ANSWER_SECONDS):
             self._next, self._is_result_pending = 0, False

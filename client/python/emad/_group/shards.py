@@ -40,6 +40,7 @@ from .._ranks.placement import Placement
 from .._ranks.shard_values import has_boxes, value_of, whole_of
 from .._tensors import Piece
 from .lineage import first_branch
+from .proposals import Proposals
 from .replica_check import ReplicaCheck
 from .split import Split, refusal
 
@@ -102,10 +103,8 @@ def _gather_rank_infos(
         alike, {name for names in alike for name in names if name in known}, dict.fromkeys(split.names, split.shard) if split else {},
     )  # fmt: skip
     every: list[Any] = [None] * torch.distributed.get_world_size(group)
-    start = Meeting.at_start(group)
-    with start.collective():
+    with Meeting.at_start(group).collective():
         torch.distributed.all_gather_object(every, mine, group=group)
-    start.leave()
     if error is not None:
         raise error
     for other, info in enumerate(every):
@@ -132,7 +131,7 @@ class Plan:
         instance = every[rank].daemon
         self.name: str = every[0].name
         self.replicated = _replicated(every, rank)
-        self.check = ReplicaCheck(f"emad/{every[0].mark}" if self.replicated else None)
+        self.check = ReplicaCheck(every[0].mark if self.replicated else None)
         nodes = list(dict.fromkeys(info.daemon for info in every))
         self.node_count = len(nodes)
         self.attributes: dict[str, dict[str, Any]] = {}
@@ -176,9 +175,9 @@ class Plan:
         self._name_tied()
 
         self._group, self._all, self.number = group, len(every), rank
-        self._meeting = Meeting(
-            every[0].mark, rank, [f"rank {one} at {self.node_of(one)}" for one in range(len(every))]
-        )
+        names = [f"rank {one} at {self.node_of(one)}" for one in range(len(every))]
+        self._meeting = Meeting(every[0].mark, rank, names, is_marked=True)
+        self.proposals = Proposals(every[0].mark)
         self.has_ranges = any(info.has_ranges for info in every)
         """Whether any rank keeps its tensors in flat parameters, as FSDP1 and ZeRO-3 do."""
         self.is_whole_module = every[rank].tensors.keys() == whole.keys() and placement is None

@@ -72,11 +72,10 @@ def split_of(model: torch.nn.Module | None, places: Iterable[Place] = ()) -> Spl
 
 def has_one_name(name: str) -> bool:
     """Returns whether all ranks create an EMA of this name. Every rank that calls this gets the same result."""
-    store, rank, world = rendezvous.store(), torch.distributed.get_rank(), torch.distributed.get_world_size()
+    store, world = rendezvous.store(), torch.distributed.get_world_size()
     if store is None or world == 1:
         return world == 1
-    key = f"emad/whole/{world}/{count_of('whole')}"
-    key += f"/{store.add(f'{key}/starts/{rank}', 1)}"  # torchrun keeps the store when it restarts the ranks
+    key = f"whole/{count_of('whole')}"
     if rendezvous.set_default(store, f"{key}/name", name).decode() != name:
         rendezvous.set_default(store, f"{key}/verdict", "no")
     elif store.add(f"{key}/ranks", 1) == world:
@@ -145,7 +144,7 @@ def claim(split: Split, name: str | None) -> Any:
     store, rank = rendezvous.store(), torch.distributed.get_rank()
     if name is None or store is None:
         return split.replicas
-    call, key = f"emad/split/{count_of('split')}", f"emad/shard/{count_of(f'shard/{name}')}/{name}"
+    call, key = f"split/{count_of('split')}", f"shard/{count_of(f'shard/{name}')}/{name}"
     if int(rendezvous.set_default(store, f"{key}/owner", str(split.shard))) != split.shard:
         store.add(f"{call}/refused", 1)
     store.add(f"{key}/{rank}", 1)
@@ -155,9 +154,7 @@ def claim(split: Split, name: str | None) -> Any:
         "the EMA of a tensor- or expert-parallel model",
         lambda: f"the other ranks to create their EMAs, for up to {_WAIT_SECONDS:g} s",
     ):
-        # Wait until every rank has added 1 to the counter `call`. torchrun keeps the store when it restarts the ranks,
-        # so the counter may not have started at 0. Therefore any multiple of the world size means that all are here.
-        while store.add(call, 0) % torch.distributed.get_world_size() and time.monotonic() < deadline:
+        while store.add(call, 0) < torch.distributed.get_world_size() and time.monotonic() < deadline:
             time.sleep(_POLL_SECONDS)
     if store.add(f"{call}/refused", 0):
         raise refusal(split.names[0], "ranks with different shards have given the same name to their EMAs")

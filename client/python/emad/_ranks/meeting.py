@@ -62,15 +62,16 @@ def _named(whom: Callable[[], str]) -> str:
 class Meeting:
     """A barrier that can name missing ranks, because each rank records in the store which call it has reached."""
 
-    def __init__(self, mark: str, number: int, names: Sequence[str]):
+    def __init__(self, mark: str, number: int, names: Sequence[str], is_marked: bool = False):
         """Joins a meeting.
 
         Args:
             mark: A key prefix that is unique to this meeting and equal on all ranks.
             number: This rank's index in `names`.
             names: The names of all ranks, for messages.
+            is_marked: Whether `mark` is random, and so is that of no other launch.
         """
-        self._store = rendezvous.store()
+        self._store = rendezvous.store(is_marked)
         self._mark, self._number, self._names = mark, number, names
         self._counts: dict[str, int] = {}
         self._has_key = False
@@ -85,10 +86,6 @@ class Meeting:
         _starts[first] = count = _starts.get(first, 0) + 1
         names = [f"rank {one}" for one in range(torch.distributed.get_world_size(group))]
         return cls(f"start/{first}/{count}", torch.distributed.get_rank(group), names)
-
-    def leave(self) -> None:
-        """Clears this rank's entry in the store, because ranks that torchrun restarts reuse the store and its keys."""
-        self._come_to("")
 
     @contextlib.contextmanager
     def collective(self) -> Iterator[None]:
@@ -157,7 +154,7 @@ class Meeting:
 
         The rank that stops waiting first sets the result for all, so they agree even if one arrives at the deadline.
         """
-        key, began = f"emad/calls/{self._mark}/{call}", time.monotonic()
+        key, began = f"calls/{self._mark}/{call}", time.monotonic()
         self._come_to(call)
         count = self._store.add(key, 1)
         while count < len(self._names) and not patience.is_over():
@@ -173,7 +170,7 @@ class Meeting:
     def _come_to(self, call: str) -> None:
         if self._store is None:
             return
-        key = f"emad/latest/{self._mark}/{self._number}"
+        key = f"latest/{self._mark}/{self._number}"
         if not self._has_key:  # Otherwise another rank's set_default() could overwrite the value.
             rendezvous.set_default(self._store, key, "-")
             self._has_key = True
@@ -181,7 +178,7 @@ class Meeting:
 
     def _missing_at(self, call: str) -> str:
         """Returns the names of the ranks that have not reached `call`, as text for a message."""
-        keys = [] if self._store is None else [f"emad/latest/{self._mark}/{rank}" for rank in range(len(self._names))]
+        keys = [] if self._store is None else [f"latest/{self._mark}/{rank}" for rank in range(len(self._names))]
         # Use set_default(), because get() would block on a key that no rank has written.
         latest = [rendezvous.set_default(self._store, key, "-") for key in keys]
         names = [name for name, found in zip(self._names, latest) if found.decode() != call] or ["other ranks"]

@@ -11,7 +11,7 @@ import time
 from .._base import waiting as _waiting
 from . import rendezvous
 
-_KEY = "emad/progress"
+_KEY = "progress"
 _ANSWER_SECONDS = 1.0
 
 

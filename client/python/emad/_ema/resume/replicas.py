@@ -11,6 +11,7 @@ from ..._device.pieces import to_cpu
 from ..._errors import Error, TimeoutError
 from ..._group.copies import Copies, Note
 from ..._models.modules import are_equal
+from ..._models.optimizers import weakly
 from ..._warn import ResumeWarning, warn
 from ..pusher import Pusher
 from ..reader import Reader
@@ -51,6 +52,7 @@ class Leader(Resumer):
         self._replicas = replicas
         self._loads = 0
         self._has_loaded = False  # Whether the script has loaded a state since its last update.
+        pusher.announce = weakly(self.announce)
         self._highest = 0  # The highest update count sent to the replicas since the phase was last OPEN.
 
     def open(self) -> None:
@@ -387,13 +389,14 @@ class Follower(Resumer):
                 self._pending.held = None if note.held is None else held.attach(session, note.held)
         except LookupError:
             # Rank 0 has already freed the shared-memory copy of the EMA that this note points to. Its next note says
-            # what to read instead.
-            if not is_load:
-                self._follow(self._replicas.next_note(session.client))
+            # what to read instead. After `ema.ema.load_state_dict()` that note comes only with its next update, which
+            # needs this rank, so the wait is limited.
+            if not is_load and (newer := self._replicas.poll_note(session.client, time.monotonic() + _LOAD_SECONDS)):
+                self._follow(newer)
                 return
         self._note, session.has_name = note, True
         if note.every is not None:
-            self._pusher.every.lower(note.every)
+            self._pusher.every.take(note.every)
         session.commit(name=note.model, specification=note.schedule, ids=(tuple(note.ids[0]), tuple(note.ids[1])))
         keeps_count = self._has_loaded and (self._has_own_count or self._pending.script.assigned is not None)
         takes_count = is_news and not keeps_count and (is_open or self._pending.script.assigned is None)

@@ -237,6 +237,12 @@ static void option_set(const struct options *options, struct config *config, int
 		return;
 	if (is_state_dir && user_state_dir_named()) {
 		config->origins[key].place = CONFIG_BY_ENVIRONMENT;
+	} else if (is_state_dir && origin.place == CONFIG_BY_FILE && !before[0] && after[0]) {
+		config->ignores_empty_state_dir = true;
+		config_fault(&config->doubts, 0,
+		             "%.100s:%u: state-dir= has no effect if empty: a per-user daemon exits with its job, so it needs "
+		             "a disk, and uses %.120s. Name another directory, or remove the line",
+		             config->files[origin.file], origin.line, after);
 	} else if (origin.place == CONFIG_BY_FILE && user_paths_equal(before, after)) {
 		/* The value is the file's, and was judged as it is written there. */
 		config->origins[key] = origin;

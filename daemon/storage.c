@@ -72,6 +72,7 @@ int storage_open(struct daemon *daemon, struct reason *reason)
 		daemon_log_say(&daemon->daemon_log, EVENT_WARNING, why.text);
 	lacks_log(daemon);
 	former_find(daemon);
+	daemon->facts.ignores_empty_state_dir = daemon->config->ignores_empty_state_dir;
 	daemon->facts.state_dir_volatile = filesystem_volatile(&state->filesystem);
 	daemon->facts.shares_state = !is_alone(state);
 	daemon->facts.has_file_server = !state->filesystem.is_local;

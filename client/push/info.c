@@ -22,7 +22,7 @@ void info_claimed(struct info *info, const struct registration *registration, bo
 	info->partial_before = info->partial_count;
 	info->reported_count = 0;
 	memcpy(info->facts.report, registration->report, sizeof(info->facts.report));
-	memcpy(info->warning, registration->warning, sizeof(info->warning));
+	memcpy(info->warning, registration->warning, sizeof(registration->warning));
 	pthread_mutex_unlock(&info->lock);
 }
 

@@ -12,7 +12,7 @@ struct info {
 	pthread_mutex_t lock;
 	struct emad_trainer_info facts; /* guarded by lock */
 	uint64_t run;                   /* guarded by lock; the average_id of the latest claim */
-	char warning[256];              /* guarded by lock; the daemon's latest since the latest registration */
+	char warning[512];              /* guarded by lock; the daemon's latest since the latest registration */
 
 	/* Updates that are not in the average; guarded by lock. */
 	uint64_t refused_count;  /* by the daemon, under all claims */

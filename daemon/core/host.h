@@ -96,6 +96,7 @@ struct service_facts {
 	const char *unreachable;  /* why other hosts do not reach this daemon where they should; NULL or "": they do */
 	const char *state_dir_volatile; /* "tmpfs" or "container": the state directory is deleted with that; NULL: it persists */
 	const char *former_state_dir;   /* has runs from before state-dir= was set or changed; NULL: there is none */
+	bool ignores_empty_state_dir;   /* see struct config */
 	bool shares_state;        /* other daemons may write to the state directory too */
 	bool has_file_server;     /* the state directory is on a network file system, whose server may pause */
 	int64_t uid;              /* the daemon's own */

@@ -168,3 +168,15 @@ const char *quantity_hint(const char *text)
 	}
 	return "";
 }
+
+struct quantity_text quantity_size(uint64_t bytes)
+{
+	const double mebibytes = (double)bytes / (1024 * 1024);
+	struct quantity_text size;
+
+	if (mebibytes < 1024)
+		snprintf(size.text, sizeof size.text, "%.1f MiB", mebibytes);
+	else
+		snprintf(size.text, sizeof size.text, "%.1f GiB", mebibytes / 1024);
+	return size;
+}

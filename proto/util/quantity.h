@@ -25,6 +25,13 @@ int quantity_parse(enum quantity kind, const char *text, uint64_t *ret_value);
 /* With the largest unit that keeps it whole: "512M", "10min". */
 void quantity_format(enum quantity kind, uint64_t value, char *text, size_t capacity);
 
+struct quantity_text {
+	char text[24];
+};
+
+/* A rounded size for people: "0.3 MiB", "1.5 GiB". */
+struct quantity_text quantity_size(uint64_t bytes);
+
 /* Whether a whole number may have been meant as thousands: "1.000", "16.384". No count is read from it. */
 bool quantity_is_ambiguous(const char *text);
 

@@ -246,6 +246,7 @@ const struct command COMMAND_STATUS = {
 		"that could not be loaded from disk: model, error; state_dir_error, why the models on disk cannot be\n"
 		"listed (null: they can); state_dir_volatile, tmpfs or container if the state directory is deleted with\n"
 		"that, else null; former_state_dir, which has runs from before state-dir= was changed, or null;\n"
+		"ignores_empty_state_dir, whether a per-user daemon has found an empty state-dir= in its settings;\n"
 		"checkpoint, null without a state directory: model, step and written_us of the\n"
 		"last one that this daemon wrote; writing, an array of model, bytes and written_bytes; failing (a\n"
 		"model), failures (in a row), error. Unless you name a daemon, daemons lists your per-user daemons of this\n"

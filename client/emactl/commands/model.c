@@ -3,13 +3,17 @@
  */
 #include "client/emactl/emactl.h"
 
+#include "client/connection/client.h"
 #include "client/emactl/commands/list_terminal.h"
 #include "client/emactl/requests/ask.h"
 #include "client/emactl/requests/user_daemons.h"
 #include "client/emactl/requests/whole_runs.h"
+#include "client/emactl/terminal/format_number.h"
 
 #include <stdio.h>
+#include <stdlib.h>
 #include <string.h>
+#include <sys/statvfs.h>
 #include <unistd.h>
 
 #define COUNT_OF(array) (sizeof(array) / sizeof((array)[0]))
@@ -82,6 +86,38 @@ static void list_mark_node(json_t *model)
 		json_object_set_new(model, "model", json_sprintf("%s (in use on %s)", name, node));
 }
 
+/* Prints what the rows take on disk, and what is free there if this host can tell. */
+static void list_total_print(const struct emactl *emactl, const json_t *models)
+{
+	const json_t *model;
+	struct emad_client *client = NULL;
+	char *text = NULL;
+	json_error_t complaint;
+	json_t *status = NULL;
+	const char *directory;
+	struct statvfs disk;
+	uint64_t bytes = 0;
+	size_t i;
+
+	json_array_foreach(models, i, model)
+		bytes += (uint64_t)json_integer_value(json_object_get(model, "disk_bytes"));
+	if (ask_open(emactl, &client) == 0 && emad_status_json(client, emactl->timeout_ms, &text) == 0)
+		status = fields_parse(text, &complaint);
+	directory = json_string_value(json_object_get(status, "state_dir"));
+	if (directory && directory[0]) {
+		printf("Total: %s in ", format_bytes(bytes).text);
+		table_write_safe(stdout, directory);
+		if (!client_is_remote(client) && statvfs(directory, &disk) == 0 && disk.f_blocks > 0)
+			printf(", where %s are free", format_bytes((uint64_t)disk.f_bavail * disk.f_frsize).text);
+		putchar('\n');
+	} else if (bytes > 0) {
+		printf("Total: %s on disk\n", format_bytes(bytes).text);
+	}
+	json_decref(status);
+	free(text);
+	emad_client_close(client);
+}
+
 static int list_print(const struct emactl *emactl, const json_t *answer)
 {
 	const json_t *models = json_object_get(answer, "models"), *model;
@@ -104,8 +140,13 @@ static int list_print(const struct emactl *emactl, const json_t *answer)
 		list_mark(model);
 		list_mark_node((json_t *)model);
 	}
-	if (isatty(STDOUT_FILENO))
-		return memory_error(emactl, list_terminal_print(emactl, models));
+	if (isatty(STDOUT_FILENO)) {
+		const int code = list_terminal_print(emactl, models);
+
+		if (!code)
+			list_total_print(emactl, models);
+		return memory_error(emactl, code);
+	}
 	return memory_error(emactl, fields_print_rows(models, LIST_FACTS, COUNT_OF(LIST_FACTS), emactl->is_colour,
 	                                              stdout));
 }
@@ -150,7 +191,8 @@ const struct command COMMAND_LIST = {
 		"  UPDATED    how long ago the newest version was published\n"
 		"With --quiet it prints only the names.\n"
 		"\nOn a terminal, active runs come first, and columns that do not fit are left out; 'emactl list | less -S'\n"
-		"has all of the above. A terminal also gets these two:\n"
+		"has all of the above. A terminal also gets a last line with the total on disk and the free space, and\n"
+		"these two columns:\n"
 		"  BEST       the best value of the run's first score, and its profile if the run has several\n"
 		"  STATE      training; finished; interrupted: its trainer was killed or preempted, failed, or made no\n"
 		"             update; archived: the name has only archived runs; unreadable\n"

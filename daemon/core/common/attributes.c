@@ -89,6 +89,19 @@ uint32_t attributes_nodes(const char *json, uint32_t *ret_node)
 	return count > 1 ? (uint32_t)count : 1;
 }
 
+uint32_t attributes_shards(const char *json)
+{
+	struct reason reason;
+	json_t *root = NULL;
+	json_int_t count;
+
+	if (!json || json_text_parse(json, strlen(json), &root, &reason) != 0)
+		return 1;
+	count = json_integer_value(json_object_get(json_object_get(root, "emad.nodes"), "shards"));
+	json_decref(root);
+	return count > 0 ? (uint32_t)count : attributes_nodes(json, NULL);
+}
+
 bool attributes_copy_of(const char *json, const char *name, char ret_original[MODEL_NAME_BYTES_MAX + 1])
 {
 	const char *suffix = strrchr(name, '+');

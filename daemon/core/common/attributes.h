@@ -27,6 +27,9 @@ uint64_t metadata_weights(const char *json, uint64_t pushed);
  */
 uint32_t attributes_nodes(const char *json, uint32_t *ret_node);
 
+/* Of how many shards on different nodes the model consists. Nodes that hold the same shard count once. */
+uint32_t attributes_shards(const char *json);
+
 /*
  * Whether the model NAME+rankN is a DDP node's copy of the run NAME in the same state directory, as its attributes say.
  * ret_original gets NAME if so, and the model's own name otherwise. json may be NULL.

@@ -32,8 +32,8 @@ const struct config_key config_keys[] = {
 	  "Directory for the sockets, owned by the daemon's user. If the unit sets RuntimeDirectory=, that is the default." },
 	{ "daemon", "state-dir", CONFIG_PATH, AT(state_dir), "", 0, 0, NULL, false,
 	  "Directory for checkpoints and for the copies of the EMA that posthoc= or snapshot= save during training. "
-	  "Only the daemon's user can read them. Empty: nothing is stored on disk. If the unit sets "
-	  "StateDirectory=, that is the default." },
+	  "Only the daemon's user can read them. Empty: nothing is stored on disk, except by a per-user daemon, "
+	  "which then uses ~/.local/state/emad. If the unit sets StateDirectory=, that is the default." },
 	{ "daemon", "segments-dir", CONFIG_PATH, AT(segments_dir), "", 0, 0, NULL, false,
 	  "Directory in which the EMAs' shared memory is kept as files, so that the EMAs survive a restart of the "
 	  "daemon without systemd. Use a dedicated directory on a tmpfs, such as /dev/shm/emad. Trainers must then "
@@ -116,6 +116,10 @@ const struct config_key config_keys[] = {
 	{ "checkpoint", "checkpoint-keep-steps", CONFIG_COUNT, AT(settings.checkpoint_keep_steps), "0", 0, INT64_MAX, NULL, true,
 	  "Also keeps the first checkpoint at or after each multiple of this many steps. If a run is rolled back and passes "
 	  "a multiple again, that checkpoint is kept too. 0: none." },
+	{ "checkpoint", "keep-free", CONFIG_COUNT, AT(settings.keep_free_count), "4", 0, 1000, NULL, true,
+	  "Disk space to leave free for your own checkpoints, in versions of the model that is being written. Periodic "
+	  "checkpoints, scored versions and snapshots that would leave less are skipped. A run's last checkpoint, and "
+	  "one that you ask for, only have to fit. 0: every write only has to fit." },
 	{ "checkpoint", "unnamed-max", CONFIG_BYTES, AT(settings.unnamed_bytes_max), "20G", 0, 1024 * TEBI, NULL, true,
 	  "Disk space for unnamed runs, steps abandoned by a rollback, and archived runs. When they take more, the "
 	  "daemon deletes unnamed runs first, then abandoned steps, then the archived runs with the fewest updates. "

@@ -103,6 +103,7 @@ struct config {
 	struct config_origin default_origins[DEFAULTS_COUNT_MAX][CONFIG_KEY_COUNT_MAX];
 	uint32_t file_count;
 	char files[CONFIG_FILE_COUNT_MAX][CONFIG_PATH_BYTES_MAX]; /* the files that were read */
+	bool ignores_empty_state_dir; /* a file asks for no state directory, but a per-user daemon needs one */
 	struct config_faults doubts; /* what may be meant otherwise than it was taken */
 };
 

@@ -32,6 +32,7 @@ struct settings {
 	uint64_t checkpoint_updates;     /* from one checkpoint to the next; 0: not by updates */
 	uint64_t checkpoint_keep_count;  /* generations kept */
 	uint64_t checkpoint_keep_steps;  /* the first generation at or after each multiple of so many steps stays, too; 0: none does */
+	uint64_t keep_free_count;        /* versions of a model for which its writes leave room on the disk */
 	uint64_t unnamed_bytes_max, unnamed_age_ms; /* of averages on disk that nobody has named; 0: no limit */
 	uint64_t ended_bytes_max, ended_age_ms;     /* of all averages on disk that have no trainer; 0: no limit */
 };

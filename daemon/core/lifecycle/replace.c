@@ -15,6 +15,7 @@
 #include "daemon/core/state/call_state.h"
 #include "daemon/core/store/checkpoint.h"
 #include "daemon/core/store/cleanup.h"
+#include "daemon/core/store/room.h"
 #include "daemon/core/store/save.h"
 #include "proto/util/shell_word.h"
 
@@ -22,6 +23,8 @@
 
 static void copied(struct service *service, const struct instant *now, struct model *model, struct store_job *job)
 {
+	if (room_retry(service, now, model, job))
+		return;
 	model->scored.writing = NULL;
 	if (job->status == 0) {
 		service->counters.checkpoints_written++;

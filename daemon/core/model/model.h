@@ -105,6 +105,7 @@ struct model {
 	struct snapshots snapshots;
 	struct checkpoint checkpoint;
 	struct scored scored;
+	struct disk_room room;
 	struct rollback rollback;
 	struct rollback_outcome rolled_back;
 	struct notice notice;

@@ -10,6 +10,7 @@
 #include <stdint.h>
 
 #include "daemon/core/average/geometry.h"
+#include "daemon/core/common/room_refusal.h"
 #include "daemon/core/host.h"
 #include "daemon/core/model/generation_text.h"
 #include "proto/wire/limits.h"
@@ -18,6 +19,15 @@ struct instant;
 struct model;
 struct service;
 struct store_job;
+
+/* ---- disk space: daemon/core/store/room.h ------------------------------------------------------------------------- */
+
+struct disk_room {
+	bool is_short;          /* the run keeps no spare versions */
+	bool has_quota;         /* a quota was the cause */
+	struct reason warning;  /* about the first write that found no room; "": none did */
+	uint64_t trained_since; /* of the trainers for whom the warning is meant (facts.h) */
+};
 
 /* ---- checkpoint: daemon/core/store/checkpoint.h ------------------------------------------------------------------- */
 
@@ -64,6 +74,7 @@ enum checkpoint_state {
 enum checkpoint_purpose {
 	CHECKPOINT_UNASKED,
 	CHECKPOINT_FOR_SCORE, /* only to store a score that is not a best one */
+	CHECKPOINT_FOR_BEST,  /* to store a best score; the last purpose that leaves the reserve (store/room.h) */
 	CHECKPOINT_FOR_REQUEST,
 	CHECKPOINT_FOR_FLUSH, /* something is about to be taken away from the run */
 	CHECKPOINT_PURPOSE_COUNT,
@@ -97,6 +108,10 @@ struct checkpoint {
 
 	uint32_t failure_count; /* since a checkpoint was written */
 	uint64_t retry_ms;
+	bool was_last;             /* the latest write began after the training had finished */
+	bool lacked_room;          /* it failed for lack of disk space */
+	enum room_refusal refusal; /* and was not even begun */
+	uint64_t failed_revision;  /* of the metadata in it */
 	struct reason error;       /* why the latest checkpoint failed; "": it was written */
 	uint64_t warning_checksum; /* for store_warning_is_new */
 };

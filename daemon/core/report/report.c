@@ -145,6 +145,7 @@ char *report_status(const struct service *service, const struct instant *now)
 	           service->facts.state_dir_volatile ? json_string(service->facts.state_dir_volatile) : json_null());
 	report_put(whole, root, "former_state_dir",
 	           service->facts.former_state_dir ? json_text_string("%s", service->facts.former_state_dir) : json_null());
+	report_put(whole, root, "ignores_empty_state_dir", json_boolean(service->facts.ignores_empty_state_dir));
 	report_put(whole, root, "segments_dir",
 	           json_text_string("%s", service->facts.segments_dir ? service->facts.segments_dir : ""));
 	report_put(whole, root, "http_listen", json_text_string("%s", service->facts.http_listen ? service->facts.http_listen : ""));

@@ -18,6 +18,7 @@
 #include "daemon/core/model/ranks/seal.h"
 #include "daemon/core/state/service_state.h"
 #include "daemon/core/store/checkpoint.h"
+#include "daemon/core/store/room.h"
 #include "daemon/core/store/snapshots.h"
 
 enum { MOVER_COUNT_MAX = 10 };
@@ -424,6 +425,7 @@ static json_t *checkpoint_members(bool *whole, const struct service *service, co
 	report_put(whole, row, "writing", json_boolean(checkpoint->writing));
 	report_put(whole, row, "failures", report_number(checkpoint->failure_count));
 	report_put(whole, row, "error", checkpoint->error.text[0] ? json_string(checkpoint->error.text) : json_null());
+	report_put(whole, row, "space_warning", room_warning(model) ? json_string(room_warning(model)) : json_null());
 	return row;
 }
 

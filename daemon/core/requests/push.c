@@ -17,6 +17,7 @@
 #include "daemon/core/requests/remote_push.h"
 #include "daemon/core/requests/rights.h"
 #include "daemon/core/state/shutdown.h"
+#include "daemon/core/store/room.h"
 
 static void count_answer(struct counters *counters, const struct answer *answer)
 {
@@ -47,14 +48,21 @@ static void count_answer(struct counters *counters, const struct answer *answer)
 }
 
 /*
- * What a trainer has yet to learn about checkpoints that keep failing, or NULL. One failure may be a hiccup. The cause
- * comes last, because the library keeps only 255 bytes.
+ * What a trainer has yet to learn about a lack of disk space or about checkpoints that keep failing, or NULL. One
+ * failure may be a hiccup. The cause comes last, because the libraries of earlier releases keep only 255 bytes.
  */
-static const char *disk_warning(const struct model *model, struct trainer *trainer, struct reason *ret_text)
+static const char *disk_warning(struct model *model, uint32_t rank, struct reason *ret_text)
 {
 	const struct checkpoint *checkpoint = &model->checkpoint;
+	struct trainer *trainer = &model->ranks[rank].trainer;
 
-	if (trainer->disk_told ? checkpoint->failure_count > 0 : checkpoint->failure_count < 2)
+	if (rank == 0 && !trainer->room_told && room_warning(model)) {
+		trainer->room_told = true;
+		/* Free space may cross the reserve again and again, so only the end of a full disk is news. */
+		trainer->disk_told = checkpoint->failure_count > 0 && checkpoint->refusal != ROOM_RESERVED;
+		return room_warning(model);
+	}
+	if (trainer->disk_told ? checkpoint->failure_count > 0 : checkpoint->failure_count < 2 || checkpoint->lacked_room)
 		return NULL;
 	trainer->disk_told = !trainer->disk_told;
 	if (!trainer->disk_told)
@@ -91,7 +99,7 @@ static void push_reply(struct call *call, struct model *model, uint32_t rank, co
 	if (outcome_refuses(answer->outcome))
 		reply_set(&reply, refusal, text_of(model->ranks[rank].trainer.refusal.text));
 	if (!warning)
-		warning = disk_warning(model, &model->ranks[rank].trainer, &disk);
+		warning = disk_warning(model, rank, &disk);
 	if (warning)
 		reply_set(&reply, warning, text_of(warning));
 	call_reply(call, &reply, NULL);

@@ -10,17 +10,7 @@
 #include <stdio.h>
 
 #include "daemon/core/store/checkpoint.h"
-
-/* "1.5 GiB" */
-static void memory_text(uint64_t bytes, char *text, size_t text_capacity)
-{
-	const double mebi = 1048576.0;
-
-	if ((double)bytes < 1024 * mebi)
-		snprintf(text, text_capacity, "%.1f MiB", (double)bytes / mebi);
-	else
-		snprintf(text, text_capacity, "%.1f GiB", (double)bytes / mebi / 1024);
-}
+#include "proto/util/quantity.h"
 
 /* "12 s", "5 min", "3 h", "9 d": whole ones of the largest unit that makes two at least. */
 static void age_text(uint64_t age_ms, char *text, size_t text_capacity)
@@ -41,7 +31,7 @@ void service_summary(const struct service *service, const struct instant *now, c
 	const struct checkpoint_news news = checkpoint_news(service);
 	uint64_t count = 0, step = 0;
 	uint32_t lag = 0;
-	char memory[32], age[32];
+	char age[32];
 	int bytes;
 
 	LIST_EACH (model, &service->models, link) {
@@ -53,9 +43,8 @@ void service_summary(const struct service *service, const struct instant *now, c
 		if (model_lag(model) > lag)
 			lag = model_lag(model);
 	}
-	memory_text(service_memory_bytes(service), memory, sizeof memory);
 	bytes = snprintf(text, text_capacity, "%" PRIu64 " model%s, step %" PRIu64 ", lag %" PRIu32 ", %s", count,
-	                 count == 1 ? "" : "s", step, lag, memory);
+	                 count == 1 ? "" : "s", step, lag, quantity_size(service_memory_bytes(service)).text);
 	if (bytes < 0 || (size_t)bytes >= text_capacity)
 		return;
 	if (service->loader->scan_error.text[0]) {

@@ -18,8 +18,11 @@
 #include "daemon/core/state/shutdown.h"
 #include "daemon/core/store/checkpoint_policy.h"
 #include "daemon/core/store/common_steps.h"
+#include "daemon/core/store/room.h"
 #include "daemon/core/store/save.h"
 #include "daemon/core/store/scored.h"
+
+enum { REFUSALS_PER_LINE = 40 };
 
 bool checkpoint_possible(const struct service *service)
 {
@@ -173,13 +176,16 @@ static void answer(struct checkpoint *checkpoint, uint64_t ticket, int status)
 static void failed(struct service *service, const struct instant *now, struct model *model, int status, const char *why)
 {
 	struct checkpoint *checkpoint = &model->checkpoint;
-	const uint64_t delay_ms = checkpoint_retry_delay_ms(++checkpoint->failure_count);
+	const bool is_refused = checkpoint->refusal != ROOM_NOT_REFUSED;
+	const uint64_t delay_ms = checkpoint_retry_delay_ms(++checkpoint->failure_count, is_refused);
+	/* A refusal is repeated every few seconds, which would drown the rest of the log. */
+	const bool is_quiet = is_refused && checkpoint->failure_count % REFUSALS_PER_LINE != 1 && !service->stopping;
 
 	state_set(checkpoint, service->stopping ? CHECKPOINT_GAVE_UP : CHECKPOINT_FAILED);
 	checkpoint->retry_ms = now->monotonic_ms + delay_ms;
 	reason_set(&checkpoint->error, status, "%s", why);
 	service->counters.checkpoints_failed++;
-	service_event(service, EVENT_ERROR, model->name, status,
+	service_event(service, is_quiet ? EVENT_DEBUG : EVENT_ERROR, model->name, status,
 		      "%s: a checkpoint failed: %s. The EMA is still in memory (%s step %" PRIu64 "); %s %" PRIu64 " "
 		      "s", model->name, why,
 		      checkpoint->version ? "the last checkpoint on disk is"
@@ -249,7 +255,12 @@ static void succeeded(struct service *service, const struct instant *now, struct
 static void written(struct service *service, const struct instant *now, struct model *model, struct store_job *job)
 {
 	FAILPOINT("checkpoint-unnoted");
+	if (room_retry(service, now, model, job))
+		return;
 	model->checkpoint.writing = NULL;
+	model->checkpoint.lacked_room = room_was_lacking(job);
+	model->checkpoint.refusal = job->room.refusal;
+	model->checkpoint.failed_revision = job->save.revision;
 	if (job->status == 0) {
 		succeeded(service, now, model, job);
 	} else {
@@ -308,7 +319,9 @@ static void begin(struct service *service, const struct instant *now, struct mod
 	const int32_t slot = is_former ? model_former_slot(model) : model->versions.current;
 	struct store_job *job = save_job_create(service, model, (uint32_t)slot, as);
 
+	checkpoint->was_last = input->phase == TRAINING_FINISHED;
 	if (!job) {
+		checkpoint->refusal = ROOM_NOT_REFUSED;
 		answer(checkpoint, last_ticket(checkpoint), -ENOMEM);
 		failed(service, now, model, -ENOMEM, status_text(-ENOMEM));
 		return;
@@ -320,6 +333,8 @@ static void begin(struct service *service, const struct instant *now, struct mod
 		retention_set(&service->settings, model, input, &job->save);
 	for (uint32_t p = 0; as == SAVE_MANIFEST && p < job->save.file_count; p++)
 		job->save.files[p].checksum = checkpoint->files[p].checksum;
+	if (decision->leaves_reserve)
+		room_reserve(service, model, job);
 	job->save.is_former = job->save.name.version < checkpoint->version;
 	job->save.is_interim = decision->is_interim;
 	job->save.arranges = scored_is_displaced(service, model);
@@ -368,7 +383,7 @@ void checkpoint_settle(struct service *service, const struct instant *now, struc
 		checkpoint->interim_version = 0;
 	decision = checkpoint_decide(checkpoint, &input);
 	if (decision.due_ms <= now->monotonic_ms && decision.content != CHECKPOINT_MANIFEST &&
-	    demand < CHECKPOINT_FOR_REQUEST && !service->stopping && growth_slot_prepare(model))
+	    demand <= CHECKPOINT_FOR_SCORE && !service->stopping && growth_slot_prepare(model))
 		service_mark_changed(service, model);
 	else if (decision.due_ms <= now->monotonic_ms)
 		begin(service, now, model, &input, &decision);
@@ -400,12 +415,15 @@ int checkpoint_await_metadata(struct call *call, struct model *model, bool is_in
 	/* A client that waits repeats its request, and one checkpoint is enough for all of them. */
 	const bool is_coming = (writing && writing->revision == revision) ||
 			       last_ticket(checkpoint) > (writing ? writing->answers : checkpoint->answered);
+	/* A refusal costs nothing, so each new score finds out whether there is room again. */
+	const bool is_failing = checkpoint->failure_count > 0 &&
+				(checkpoint->refusal == ROOM_NOT_REFUSED || checkpoint->failed_revision == revision);
 
-	if (checkpoint->revision == revision || checkpoint->failure_count > 0 || model_awaits_seed(model) ||
+	if (checkpoint->revision == revision || is_failing || model_awaits_seed(model) ||
 	    checkpoint_lacks_version(call->service, model))
 		return 0;
 	if (!is_coming) {
-		checkpoint->asked[is_interim ? CHECKPOINT_FOR_SCORE : CHECKPOINT_FOR_REQUEST] = ++call->service->asks;
+		checkpoint->asked[is_interim ? CHECKPOINT_FOR_SCORE : CHECKPOINT_FOR_BEST] = ++call->service->asks;
 		checkpoint_settle(call->service, call->now, model);
 	}
 	call->waits = model;

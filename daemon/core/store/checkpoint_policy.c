@@ -5,7 +5,7 @@
 
 #include "daemon/core/store/common_steps.h"
 
-enum { RETRY_MS_MIN = 1000, RETRY_MS_MAX = 300000, UNATTENDED_MS = 10000 };
+enum { RETRY_MS_MIN = 1000, RETRY_MS_MAX = 300000, REFUSED_RETRY_MS_MAX = 8000, UNATTENDED_MS = 10000 };
 
 enum checkpoint_purpose checkpoint_demand(const struct checkpoint *checkpoint)
 {
@@ -16,13 +16,14 @@ enum checkpoint_purpose checkpoint_demand(const struct checkpoint *checkpoint)
 	return purpose;
 }
 
-uint64_t checkpoint_retry_delay_ms(uint32_t failure_count)
+uint64_t checkpoint_retry_delay_ms(uint32_t failure_count, bool is_refused)
 {
+	const uint64_t max_ms = is_refused ? REFUSED_RETRY_MS_MAX : RETRY_MS_MAX;
 	uint64_t delay_ms = RETRY_MS_MIN;
 
-	for (uint32_t i = 1; i < failure_count && delay_ms < RETRY_MS_MAX; i++)
+	for (uint32_t i = 1; i < failure_count && delay_ms < max_ms; i++)
 		delay_ms *= 2;
-	return delay_ms < RETRY_MS_MAX ? delay_ms : RETRY_MS_MAX;
+	return delay_ms < max_ms ? delay_ms : max_ms;
 }
 
 /* ---- what -------------------------------------------------------------------------------------------------------- */
@@ -120,7 +121,9 @@ static uint64_t unasked_due_ms(const struct checkpoint *checkpoint, const struct
 	case CHECKPOINT_NEWEST_FOLLOWS:
 		return 0;
 	case CHECKPOINT_FAILED:
-		return input->is_stopping ? 0 : checkpoint->retry_ms;
+		if (input->is_stopping || (input->phase == TRAINING_FINISHED && !checkpoint->was_last))
+			return 0;
+		return checkpoint->retry_ms;
 	case CHECKPOINT_WRITING:
 	case CHECKPOINT_WRITING_FORMER:
 	case CHECKPOINT_GAVE_UP:
@@ -137,6 +140,7 @@ struct checkpoint_decision checkpoint_decide(const struct checkpoint *checkpoint
 	struct checkpoint_decision decision = {
 		.content = content_of(checkpoint, input),
 		.due_ms = UINT64_MAX,
+		.leaves_reserve = demand < CHECKPOINT_FOR_REQUEST && !has_ended(input),
 		.awaits_update = defers && input->change == LAYOUT_OTHER_TENSORS &&
 				 (input->version > checkpoint->version || input->revision != checkpoint->revision),
 	};

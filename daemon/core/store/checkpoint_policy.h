@@ -53,6 +53,7 @@ struct checkpoint_decision {
 	enum checkpoint_content content;
 	uint64_t due_ms;    /* UINT64_MAX: not before something else happens */
 	bool is_interim;    /* if it begins now */
+	bool leaves_reserve; /* see room.h; otherwise it only has to fit */
 	bool awaits_update; /* the disk is behind, and asking does not help before the new tensors have a version */
 };
 
@@ -64,5 +65,8 @@ enum checkpoint_purpose checkpoint_demand(const struct checkpoint *checkpoint);
 /* Whether the newest version has to be written with all its files. */
 bool checkpoint_lacks_newest(const struct checkpoint *checkpoint, const struct checkpoint_input *input);
 
-/* How long to wait after so many failures in a row: 1 s, 2 s, 4 s ... 5 min. */
-uint64_t checkpoint_retry_delay_ms(uint32_t failure_count);
+/*
+ * How long to wait after so many failures in a row: 1 s, 2 s, 4 s ... 5 min. A write that is refused for lack of room
+ * costs the disk nothing, so then it is at most 8 s.
+ */
+uint64_t checkpoint_retry_delay_ms(uint32_t failure_count, bool is_refused);

@@ -154,6 +154,12 @@ static bool is_recomputed(const struct model *model, const struct run_summary *r
 	       lineage_may_have(&run->lineage, branch, version->step) && steps_is_superseded(model, version);
 }
 
+/* A write that has ended for lack of room is repeated behind the deletions (room.h). */
+static bool is_writing_version(const struct model *model)
+{
+	return model->scored.writing && !model->scored.writing->is_complete;
+}
+
 /* Who needs the version with that index, which is of that model and step. */
 static enum keeper keeper_of(const struct service *service, const struct inventory *inventory, size_t index,
 			     const char *name, uint64_t step)
@@ -165,7 +171,7 @@ static enum keeper keeper_of(const struct service *service, const struct invento
 	enum keeper keeper = loaded && loaded->versions.lease_count > 0 ? KEEPER_FOR_NOW : KEEPER_NONE;
 	struct kept_version kept;
 
-	if ((model && (!model_is_available(model) || model->scored.writing)) || catalog_undo_note(service, name))
+	if ((model && (!model_is_available(model) || is_writing_version(model))) || catalog_undo_note(service, name))
 		return KEEPER_FOR_NOW;
 	for (size_t k = 0; model && scores_read_kept(model->facts.scores, k, &kept); k++) {
 		const struct run_identity run = run_identity_of(&model->facts);

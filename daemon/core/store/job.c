@@ -114,6 +114,39 @@ void store_submit(struct service *service, const struct instant *now, struct sto
 	service->host.store_submit(service->host.context, job);
 }
 
+/* Whether pending deletions may make room for a write, and no other pending job relies on the write having ended. */
+static bool may_follow_deletions(const struct service *service, const struct store_job *write)
+{
+	bool has_deletion = false;
+
+	LIST_EACH (job, &service->jobs, link) {
+		if (job->is_complete || strcmp(job->base, write->base) != 0)
+			continue;
+		if (job->kind == JOB_REWIND || job->kind == JOB_RESTORE || job->kind == JOB_UNDO || job->kind == JOB_REMOVE)
+			return false;
+		has_deletion = has_deletion || job->kind == JOB_DELETE;
+	}
+	return has_deletion;
+}
+
+bool store_repeat(struct service *service, const struct instant *now, struct model *model, struct store_job *job)
+{
+	if (job->is_second_try || !may_follow_deletions(service, job) ||
+	    store_job_pin_slot(job, model, (uint32_t)job->slot) != 0)
+		return false;
+	inventory_finish(&job->directories);
+	job->directories = (struct inventory){.items = NULL};
+	job->moved.count = 0;
+	job->moved.directories[0] = job->reason.text[0] = '\0';
+	job->status = 0;
+	job->room.refusal = ROOM_NOT_REFUSED;
+	job->is_complete = job->is_incomplete = false;
+	job->is_second_try = true;
+	LIST_REMOVE(job, link);
+	store_submit(service, now, job);
+	return true;
+}
+
 int store_submit_for(struct call *call, struct store_job *job)
 {
 	if (!job)

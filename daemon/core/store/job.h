@@ -16,6 +16,7 @@
 
 #include "daemon/core/catalog/inventory.h"
 #include "daemon/core/common/retention.h"
+#include "daemon/core/common/room_refusal.h"
 #include "daemon/core/common/work.h"
 #include "daemon/core/model/update/seen.h"
 #include "daemon/core/store/job_claim.h"
@@ -49,6 +50,15 @@ struct thinned {
 struct moved_files {
 	uint64_t count;
 	char directories[400]; /* below "snapshots/MODEL", as many as fit */
+};
+
+/* The disk space that a write of averages must leave free (room.h), and what it has found. */
+struct job_room {
+	uint64_t reserve_bytes;    /* for this node's shard; 0: the write only has to fit */
+	uint32_t shard_count;      /* the reserve is that of all shards if their nodes share the disk */
+	bool is_remote;            /* it is a network file system, and counts as shared */
+	uint64_t free_bytes;       /* result: before the write; 0: not known */
+	enum room_refusal refusal; /* result */
 };
 
 /* ---- arguments and results, by kind ------------------------------------------------------------------------------ */
@@ -259,6 +269,8 @@ struct store_job {
 	char directory[STORED_NAME_BYTES]; /* below "checkpoints" */
 	uint64_t wall_us;                  /* for the names of what is archived */
 	struct known_checkpoint known;
+	struct job_room room;
+	bool is_second_try; /* see store_repeat */
 	union {
 		struct job_scan scan;
 		struct job_save save;
@@ -323,6 +335,12 @@ struct store_file store_file_of(const struct model *model, uint32_t slot, uint32
 
 /* Hands a job to the host. A job that points into its model's memory pins the model. */
 void store_submit(struct service *service, const struct instant *now, struct store_job *job);
+
+/*
+ * Submits a write again from its `done`, if deletions are pending that may make room for it. A job is repeated once at
+ * most. False: it stays complete.
+ */
+bool store_repeat(struct service *service, const struct instant *now, struct model *model, struct store_job *job);
 
 /* Submits a job and has the request wait for it. Returns CALL_WAIT, or -ENOMEM if the job is NULL. */
 int store_submit_for(struct call *call, struct store_job *job);

@@ -13,6 +13,7 @@
 #include "daemon/io/store/checkpoint_directory.h"
 #include "daemon/io/store/delete.h"
 #include "daemon/io/store/read.h"
+#include "daemon/io/store/room.h"
 #include "daemon/io/store/write.h"
 
 int files_checkpoint_displace(const struct files_place *place, int directory, const char *name, uint64_t wall_us,
@@ -154,6 +155,9 @@ int files_checkpoint_write(const struct files_place *place, int directory, struc
 	files_temporary_name(place, name, temporary);
 	/* This comes first because it may make room. */
 	files_leftovers_delete(place, directory, reason);
+	code = files_room_check(place, directory, store_job_bytes(job) + job->save.manifest_bytes, &job->room, reason);
+	if (code)
+		return code;
 	if (calls->mkdirat(directory, temporary, 0700) != 0 &&
 	    (errno != EEXIST || files_checkpoint_hide(place, directory, temporary, hidden) != 0 ||
 	     calls->mkdirat(directory, temporary, 0700) != 0))

@@ -127,7 +127,7 @@ static int checkpoint_write(struct workspace *workspace, const char *name, struc
 	place->calls->close(fd);
 	if (!code)
 		store_job_touch(job, name);
-	else if (strcmp(name, job->directory) != 0)
+	else if (strcmp(name, job->directory) != 0 || job->save.as == SAVE_VERSION)
 		(void)place->calls->unlinkat(workspace->all, name, AT_REMOVEDIR);
 	return code;
 }

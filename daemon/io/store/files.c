@@ -77,12 +77,12 @@ static void job_run(void *context, struct work *work)
 	struct store_job *job = WORK_OWNER(work, struct store_job);
 	struct files_place place = files->place;
 	struct claim_guard guard = {.claims_fd = -1};
+	struct reason hint;
 
 	place.moved_bytes = &job->moved_bytes;
-	place.space_hint = job->kind == JOB_SNAPSHOT
-				   ? "; free some disk space, or save fewer snapshots: lower keep= or raise "
-				     "snapshot= in the schedule"
-				   : "; free some disk space, or lower checkpoint-keep in emad.conf";
+	reason_set(&hint, 0, "; free some disk space in %.200s, or choose another directory with %s", place.state_dir,
+		   place.runtime_dir ? "EMAD_STATE_DIR" : "state-dir= (EMAD_STATE_DIR for a per-user daemon)");
+	place.space_hint = hint.text;
 	job->status = claim_job_needs_claim(job) ? files_claims_enter(&place, job, &guard) : 0;
 	if (job->status != 0 && job->kind == JOB_READ) {
 		job->read.arranges = false;

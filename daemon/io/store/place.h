@@ -9,6 +9,7 @@
 #include <stdbool.h>
 #include <stdint.h>
 #include <sys/stat.h>
+#include <sys/statvfs.h>
 #include <sys/types.h>
 
 #include "proto/wire/status.h"
@@ -31,6 +32,7 @@ struct files_calls {
 	int (*renameat)(int from_directory, const char *from, int to_directory, const char *to);
 	int (*exchange)(int directory, const char *name, const char *other); /* two names change places at once */
 	int (*unlinkat)(int directory, const char *name, int flags);
+	int (*fstatvfs)(int fd, struct statvfs *ret_disk); /* NULL: the free space is not known */
 	/* Only for speed: NULL where there is no such thing. */
 	int (*flags_set)(int fd, int flags); /* fcntl's F_SETFL */
 	int (*sync_range)(int fd, off_t offset, off_t bytes, unsigned int flags);

@@ -10,6 +10,7 @@
 #include "daemon/core/store/snapshot_policy.h"
 #include "daemon/io/store/execute.h"
 #include "daemon/io/store/read.h"
+#include "daemon/io/store/room.h"
 #include "daemon/io/store/snapshot_directory.h"
 #include "daemon/io/store/write.h"
 #include "proto/format/image.h"
@@ -146,7 +147,9 @@ static int file_write(const struct snapshot_directory *directory, uint64_t step,
 
 	retention_name_write(step, name);
 	files_temporary_name(place, name, temporary);
-	code = files_file_write(place, directory->fd, temporary, &content, directory->reason);
+	code = files_room_check(place, directory->fd, file->byte_count, &directory->workspace->job->room, directory->reason);
+	if (!code)
+		code = files_file_write(place, directory->fd, temporary, &content, directory->reason);
 	if (!code)
 		code = files_claim_check(place, directory->reason);
 	if (!code && place->calls->renameat(directory->fd, temporary, directory->fd, name) != 0)
@@ -214,6 +217,8 @@ int files_snapshots_write(const struct files_place *place, struct store_job *job
 	for (uint32_t i = 0; i < snapshots->count; i++) {
 		struct snapshot_file *item = &snapshots->items[i];
 
+		if (job->is_second_try && item->status == 0)
+			continue;
 		item->reason = job->reason;
 		item->status = code ? code : item_do(&workspace, item);
 	}

@@ -163,6 +163,18 @@ for name in "ab":
 
 
 @long
+@pytest.mark.parametrize("is_named", [False, True])
+def test_the_script_is_told_once_that_an_empty_state_dir_is_ignored(node, is_named):
+    configure(node, "[daemon]\nstate-dir=\n")
+    variables = {"EMAD_STATE_DIR": f"{node.home}/other"} if is_named else {}
+    status, _, errors = run(node, sys.executable, "-c", TWO_RUNS, variables=variables)
+    assert status == 0, errors
+    told = [line for line in errors.splitlines() if "empty state-dir=" in line]
+    assert len(told) == len(printed(node, variables)[1]) == (not is_named)
+    assert all(f"{node.home}/.local/state/emad" in line for line in told)
+
+
+@long
 @pytest.mark.skipif(os.geteuid() != 0, reason="a mount namespace needs root")
 @pytest.mark.parametrize("kind", MOUNTS)
 def test_a_state_directory_that_ends_with_the_job_is_named(node, kind):

@@ -172,7 +172,7 @@ def test_the_exit_status_says_whether_the_final_checkpoint_was_written(process, 
         assert served(client)[0] == (5 if is_mended else 3)
 
 
-@pytest.mark.filterwarnings("ignore:.*checkpoints are failing")
+@pytest.mark.filterwarnings("ignore:.*(checkpoints are failing|was not written)")
 def test_training_goes_on_while_the_disk_is_away_and_the_checkpoint_is_made_up_for(process, trouble, emactl):
     process.start(trouble.path)
     with emad.Client(process.url) as client:
@@ -272,6 +272,7 @@ def test_checkpoints_that_a_late_mount_hides_are_written_again(tmp_path, request
         process.kill()
 
 
+@pytest.mark.filterwarnings("ignore:.*was not written")
 def test_the_checkpoint_before_outlives_a_kill_while_the_next_is_written(process, trouble):
     process.start(trouble.path)
     with emad.Client(process.url) as client:

@@ -72,8 +72,11 @@ static const struct row {
 	{ "one is being written", DISK(.state = CHECKPOINT_WRITING, ASKED(FLUSH)), MEMORY(8), WRITES(NEWEST, NEVER) },
 	{ "the model is being removed", DISK(.state = CHECKPOINT_REMOVING, ASKED(FLUSH)), MEMORY(8, .is_stopping = true),
 	  WRITES(NEWEST, NEVER) },
-	{ "a retry waits", DISK(.state = CHECKPOINT_FAILED, .retry_ms = 3000), MEMORY(8, .phase = TRAINING_FINISHED),
-	  WRITES(NEWEST, 3000) },
+	{ "a retry waits", DISK(.state = CHECKPOINT_FAILED, .retry_ms = 3000), MEMORY(8), WRITES(NEWEST, 3000) },
+	{ "the last checkpoint does not", DISK(.state = CHECKPOINT_FAILED, .retry_ms = 3000),
+	  MEMORY(8, .phase = TRAINING_FINISHED), WRITES(NEWEST, 0) },
+	{ "its own retry does", DISK(.state = CHECKPOINT_FAILED, .retry_ms = 3000, .was_last = true),
+	  MEMORY(8, .phase = TRAINING_FINISHED), WRITES(NEWEST, 3000) },
 	{ "but not at shutdown", DISK(.state = CHECKPOINT_FAILED, .retry_ms = 3000), MEMORY(8, .is_stopping = true),
 	  WRITES(NEWEST, 0) },
 	{ "shutdown tries once", DISK(.state = CHECKPOINT_GAVE_UP), MEMORY(8, .is_stopping = true), WRITES(NEWEST, NEVER) },
@@ -127,9 +130,10 @@ END_TEST
 
 START_TEST(retries_wait_twice_as_long_each_time_up_to_five_minutes)
 {
-	ck_assert_uint_eq(checkpoint_retry_delay_ms(1), 1000);
-	ck_assert_uint_eq(checkpoint_retry_delay_ms(3), 4000);
-	ck_assert_uint_eq(checkpoint_retry_delay_ms(UINT32_MAX), 300000);
+	ck_assert_uint_eq(checkpoint_retry_delay_ms(1, false), 1000);
+	ck_assert_uint_eq(checkpoint_retry_delay_ms(3, false), 4000);
+	ck_assert_uint_eq(checkpoint_retry_delay_ms(UINT32_MAX, false), 300000);
+	ck_assert_uint_eq(checkpoint_retry_delay_ms(UINT32_MAX, true), 8000);
 }
 END_TEST
 

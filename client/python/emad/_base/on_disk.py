@@ -13,11 +13,13 @@ import os
 import sys
 import threading
 import time
+import weakref
 from collections.abc import Mapping
 from typing import Any, Protocol
 
 from .._errors import Error
 from .closing import program_ends
+from .disk_usage import log_end
 
 _log = logging.getLogger("emad")
 
@@ -32,6 +34,15 @@ _NO_ANSWER = (Error, OSError, LookupError, ValueError)
 # two in either order, and the second must not repeat the warning.
 _causes_at_close: set[str] = set()
 _causes_at_exit: set[str] = set()
+_reported: weakref.WeakKeyDictionary[object, dict[str, set[str]]] = weakref.WeakKeyDictionary()
+
+
+def reported_warnings(link: object, model: str) -> set[str]:
+    """Returns the daemon's warnings about a model that were shown to the user of a connection.
+
+    The daemon gives the same warning about disk space to a push, to a score and at the end. It is shown only once.
+    """
+    return _reported.setdefault(link, {}).setdefault(model, set())
 
 
 class _Link(Protocol):
@@ -48,6 +59,7 @@ class DiskCheck:
 
     def __init__(self, link: _Link, name: str, rank: int) -> None:
         self._link, self._name, self._rank, self._epoch = link, name, rank, 0
+        self._told = reported_warnings(link, name)
         self.is_wanted = False
         """Whether run() checks the checkpoint.
 
@@ -64,10 +76,10 @@ class DiskCheck:
         self._epoch = epoch
         deadline, pause = time.monotonic() + _PATIENCE_SECONDS, _FIRST_POLL_SECONDS
         with contextlib.suppress(*_NO_ANSWER):
-            while unfinished := self._poll(_PATIENCE_SECONDS):
+            while self._poll(_PATIENCE_SECONDS):
                 left = deadline - time.monotonic()
                 if left <= 0:
-                    self._hand_over(unfinished)
+                    self._hand_over()
                     return
                 time.sleep(min(pause, left))
                 pause *= 1.5
@@ -82,16 +94,21 @@ class DiskCheck:
         attached = {(row["rank"], row["epoch"]) for row in shown["ranks"] if row["attached"]}
         is_leaving = (self._rank, self._epoch) in attached
         has_other_trainer = bool(attached) and not is_leaving
-        if checkpoint is None or has_other_trainer:
+        if checkpoint is None:
             return None
         # "lag" counts the pushes that the daemon has yet to average. Wait for them, unless "waits_for" says that they
         # depend on someone else, such as a rank that has not pushed that step and may never do so.
         is_updating = shown["lag"] and not shown["waits_for"]
         is_unfinished = is_leaving or is_updating or checkpoint["writing"] or shown.get("snapshot_pending")
-        if is_unfinished:
+        if is_unfinished and not has_other_trainer:
             return checkpoint
-        if checkpoint["failures"]:
+        space_warning = checkpoint.get("space_warning")
+        if checkpoint["failures"] and not has_other_trainer:
             self._warn(checkpoint, checkpoint["error"] or "")
+        elif space_warning and self._rank == 0 and space_warning not in self._told:
+            self._told.add(space_warning)
+            _log.warning("'%s': %s", self._name, space_warning)
+        log_end(self._name, shown)
         return None
 
     def _warn(self, checkpoint: Mapping[str, Any], cause: str) -> None:
@@ -102,10 +119,7 @@ class DiskCheck:
         text = "'%s': the EMA is not on disk (%s): %s. The daemon keeps it in memory and tries again. %s"
         _log.warning(text, self._name, last, cause, _ADVICE)
 
-    def _hand_over(self, unfinished: Mapping[str, Any]) -> None:
-        if unfinished["failures"]:
-            self._warn(unfinished, unfinished["error"] or "")
-            return
+    def _hand_over(self) -> None:
         # Use a separate connection, because the script may now close its client.
         self._link = self._link.open_another()
         _log.info("'%s': the daemon is still writing the EMA to disk", self._name)

@@ -1,4 +1,4 @@
-"""Warns once if the daemon's state directory is not persistent, or if runs were left behind in a previous one."""
+"""Warns once if the daemon's state directory is not persistent, is unwanted, or has replaced one that has runs."""
 
 from __future__ import annotations
 
@@ -44,6 +44,11 @@ def _texts(status: Mapping[str, Any]) -> Iterator[str]:
         yield (
             f"emad's state directory {status['state_dir']} {cause}. "
             "Set EMAD_STATE_DIR, or state-dir= in emad.conf, to a directory on a disk or a mounted volume"
+        )
+    if status.get("ignores_empty_state_dir"):
+        yield (
+            f"emad ignores the empty state-dir= in emad.conf, and stores EMAs in {status['state_dir']}: a per-user "
+            "daemon exits with its job, so it needs a disk. Set EMAD_STATE_DIR to choose another directory"
         )
     if former := status.get("former_state_dir"):
         yield (

@@ -3,29 +3,20 @@
 from __future__ import annotations
 
 import contextlib
-import logging
 import re
 from collections.abc import Mapping
 from typing import Any
 
-from .._connection import Connection
+from .._base.disk_usage import Client, log_start, size
 from .._errors import Error
 from .._push.arguments import whole_number
 from .._ranks.node_boxes import MARK
 from .._warn import UsageWarning, warn
 
-_log = logging.getLogger("emad")
-
 LENGTHS = {"posthoc-short": 0.05, "posthoc-long": 0.1}
 """The length of each extra EMA (profile), as a relative standard deviation. See EDM2 (Karras et al., 2024)."""
 
 _NOTABLE_BYTES = 2**20  # for snapshots this large, report_cost() logs a warning instead of info
-_SNAPSHOTS = 20  # the snapshot count that `emactl tune` recommends; disk estimates assume it
-_CHECKPOINT_KEEP = 2  # the default of checkpoint-keep=, for a daemon that does not report it
-_SHARD_EXTRA = 4  # the checkpoints that a shard may keep beyond that; see daemon/core/store/common_steps.c
-# How many evaluated versions of the EMA the daemon keeps in addition to the best-scoring ones. This is
-# EVALUATED_COUNT_MAX + FORMER_BEST_COUNT_MAX in daemon/core/model/scores.h.
-_OTHER_SCORED = 7
 
 
 def check_interval(posthoc: int | None) -> int | None:
@@ -57,41 +48,22 @@ def is_shard(shown: Mapping[str, Any]) -> bool:
     return bool(shown.get("attributes", {}).get(MARK, {}).get("nodes", 1) > 1)
 
 
-def report_cost(client: Connection, model: str, interval: int, factors: tuple[float, float] = (1, 1)) -> None:
-    """Logs how much memory and disk space the post-hoc profiles cost.
-
-    `factors` say how many times as much all nodes store as this one: of checkpoints, and of other versions.
-    """
+def report_cost(
+    client: Client, model: str, interval: int, factors: tuple[float, float] = (1, 1), is_scored: bool = False
+) -> None:
+    """Logs how much memory and disk space the post-hoc profiles cost. See disk_usage.log_start() for the arguments."""
     with contextlib.suppress(Error):  # if the daemon fails, the next update reports it
-        shown = client.show(model)
-        if any(";copy=*;" in profile["specification"] for profile in shown["profiles"] if profile["name"] in LENGTHS):
+        rows = [profile for profile in client.show(model)["profiles"] if profile["name"] in LENGTHS]
+        if any(";copy=*;" in profile["specification"] for profile in rows):
             warn(
                 f"'{model}': posthoc= cannot be used with a custom avg_fn, or with a schedule that only copies the "
                 "weights: omit posthoc=, or use a schedule that averages",
                 UsageWarning,
             )
-        size = sum(profile["image_bytes"] for profile in shown["profiles"] if profile["name"] in LENGTHS)
-        # A checkpoint, or a version that is kept because it was scored, contains all profiles.
-        version = sum(profile["image_bytes"] for profile in shown["profiles"])
-        # The last checkpoint of a finished run is kept in addition to those that checkpoint-keep= counts.
-        count = (shown.get("checkpoint") or {}).get("keep", _CHECKPOINT_KEEP) + 1 + _SHARD_EXTRA * is_shard(shown)
-        checkpoints, snapshot, best = version * count * factors[0], size * factors[1], version * factors[1]
-        sizes = {
-            "memory": 2 * size, "peak": 3 * size, "disk": snapshot, "total": _SNAPSHOTS * snapshot + checkpoints,
-            "checkpoints": checkpoints, "best": best, "scored": _OTHER_SCORED * best,
-        }  # fmt: skip
-        others = {"model": model, "count": _SNAPSHOTS, "interval": interval, "directory": shown["snapshot_dir"]}
-        others.update(each=" on each node" * (factors[0] > 1), all=" for all nodes" * (factors[0] > 1))
-        _log.log(
-            logging.WARNING if size >= _NOTABLE_BYTES else logging.INFO,
-            "%(model)s: posthoc= takes %(memory)s more CPU memory%(each)s (%(peak)s while a snapshot is written). "
-            "With %(count)d snapshots the run takes up to %(total)s of disk%(all)s. That includes %(checkpoints)s "
-            "of checkpoints, and a snapshot of %(disk)s every %(interval)d steps in %(directory)s. Scores add "
-            "%(best)s per metric, and up to %(scored)s for other evaluated versions",
-            {**others, **{key: _size(round(count)) for key, count in sizes.items()}},
+        count = sum(profile["image_bytes"] for profile in rows)
+        each = " on each node" if factors[0] > 1 else ""
+        preface = (
+            f"posthoc= takes {size(2 * count)} more CPU memory{each} ({size(3 * count)} while a snapshot is written), "
+            f"and writes a snapshot every {interval} steps. "
         )
-
-
-def _size(count: int) -> str:
-    power = min(4, max(1, (count.bit_length() - 1) // 10))
-    return f"{count / 1024**power:.1f} {'KMGT'[power - 1]}iB"
+        log_start(client, model, factors, is_scored, preface, is_notable=count >= _NOTABLE_BYTES)

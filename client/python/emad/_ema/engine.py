@@ -18,6 +18,7 @@ from typing import Any
 
 import torch
 
+from .._base import disk_usage
 from .._base.closing import program_ends
 from .._base.interrupts import finish
 from .._calls import posthoc as _posthoc
@@ -71,7 +72,7 @@ class Engine:
         self._hooks: list[Callable[[], None]] = []
         self._first_step_hooks: list[Callable[[], None]] = []
         self._swapped_profile: str | None = None
-        self._posthoc_cost_report = Once()
+        self._cost_report = Once()
         self._is_callback = setup.is_callback
         self._gather: ParamGather | None = None
         self._missing_update = MissingUpdate(self, options.name)
@@ -202,11 +203,9 @@ class Engine:
             needs_refresh = self.shadow.mirror.module is not None and (self._modes.may_write or not live.is_supported())
             if needs_refresh:
                 self.pusher.attempt(self.shadow.refresh)
-            # Log the memory and disk cost of the extra EMAs that `posthoc=` adds. This has to follow the first push of
-            # the weights, because the daemon may not have created those EMAs before then.
-            interval = self.options.posthoc
-            if interval is not None and self._should_report_posthoc_cost():
-                _posthoc.report_cost(self.client, self.name, interval, self.topology.disk_factors())
+            # This has to follow the first push of the weights, because the daemon may not have all profiles before.
+            if self._cost_report.take() and self.topology.is_first:
+                self._report_cost()
 
     def expect_no_update(self) -> None:
         """Turns off the warning that the script has forgotten to call update()."""
@@ -584,8 +583,13 @@ class Engine:
                 self.shadow.forget_model()
                 session.source.forget_weights(set().union(*map(session.dropped, session.profiles(rules=()))))
 
-    def _should_report_posthoc_cost(self) -> bool:
-        return self._posthoc_cost_report.take() and self.topology.is_first
+    def _report_cost(self) -> None:
+        """Logs what the run takes on disk, and in the same line the memory that posthoc= adds."""
+        if self.options.posthoc is None:
+            disk_usage.log_start(self.client, self.name, self.topology.disk_factors(), self._is_callback)
+        else:
+            factors = self.topology.disk_factors()
+            _posthoc.report_cost(self.client, self.name, self.options.posthoc, factors, self._is_callback)
 
     def _prepare_or_omit(self, target: Any) -> bool:
         is_prepared = self._prepare(target)

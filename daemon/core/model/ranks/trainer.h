@@ -54,6 +54,7 @@ struct trainer {
 	struct reason refusal;    /* why its latest snapshot was refused */
 	struct reason asked;      /* which other training waits for its name; "": none */
 	bool asked_told;          /* the trainer has heard of that */
+	bool room_told;           /* it has been warned that disk space is short */
 	bool disk_told;           /* the trainer has been warned that checkpoints fail, and not that they work again */
 	struct recognition recognition;
 	struct passed passed;

@@ -1,0 +1,175 @@
+"""Says what a sizeable run takes on disk: one line at its first update, and one when it has ended."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import shlex
+import shutil
+from collections.abc import Mapping
+from pathlib import PurePath
+from typing import Any, NamedTuple, Protocol
+
+from .._errors import Error
+
+_log = logging.getLogger("emad")
+
+_SNAPSHOTS = 20  # the snapshot count that `emactl tune` recommends; estimates assume it
+_SIZEABLE_BYTES = 10**9
+_SIZEABLE_SHARE = 0.1  # of the free space
+_ANSWER_SECONDS = 2.0  # Training does not wait longer than this for a figure.
+_CHECKPOINT_KEEP = 2  # the default of checkpoint-keep=, for a daemon that does not report it
+_SHARD_EXTRA = 4  # the checkpoints that a shard may keep beyond that; see daemon/core/store/common_steps.c
+# How many evaluated versions of the EMA the daemon keeps in addition to the best-scoring ones. This is
+# EVALUATED_COUNT_MAX + FORMER_BEST_COUNT_MAX in daemon/core/model/scores.h.
+_OTHER_SCORED = 7
+
+
+class Client(Protocol):
+    """The methods of emad.Client that are used here. Importing that class would be circular."""
+
+    @property
+    def is_remote(self) -> bool: ...
+    def show(self, model: str, timeout: float | None = None) -> Mapping[str, Any]: ...
+    def list(self, timeout: float | None = None) -> Mapping[str, Any]: ...
+
+
+class Estimate(NamedTuple):
+    """What a run will take on disk. Sizes are in bytes, for all nodes together."""
+
+    directory: str
+    is_local: bool
+    """Whether this host has the directory."""
+    node_factor: float
+    """How many times as much all nodes store as this one, at most."""
+    checkpoints: float
+    snapshot: float
+    """The files of one step, or 0 if no profile has snapshot=."""
+    version: float
+    is_sizeable: bool
+
+    @property
+    def total(self) -> float:
+        """The size without scored versions."""
+        return self.checkpoints + _SNAPSHOTS * self.snapshot
+
+
+_estimates: dict[str, Estimate] = {}  # By name, for the runs that this process trains as rank 0.
+
+
+def size(count: float) -> str:
+    """Formats a number of bytes, as in "1.5 GiB"."""
+    power = min(4, max(1, (round(count).bit_length() - 1) // 10))
+    return f"{count / 1024**power:.1f} {'KMGT'[power - 1]}iB"
+
+
+def log_start(
+    client: Client,
+    model: str,
+    factors: tuple[float, float] = (1, 1),
+    is_scored: bool = False,
+    preface: str = "",
+    is_notable: bool = False,
+) -> None:
+    """Logs what the run will take on disk. The line is shown by default only if the run is sizeable.
+
+    Args:
+        client: A client of the run's daemon.
+        model: The run's name.
+        factors: How many times as much all nodes store as this one: of checkpoints, and of other versions.
+        is_scored: Whether the run is expected to get scores.
+        preface: Sentences about other costs, with which the line begins.
+        is_notable: Whether the preface alone is worth showing.
+    """
+    try:
+        shown = client.show(model, _ANSWER_SECONDS)
+    except Error:
+        return  # The next update reports a daemon that fails.
+    if not shown.get("checkpoint"):
+        return
+    estimate = _estimates[model] = _estimate(shown, factors, is_scored, not client.is_remote)
+    if estimate.is_sizeable or preface:
+        level = logging.WARNING if estimate.is_sizeable or is_notable else logging.INFO
+        text = "%s: %s%s. %sEMAD_STATE_DIR chooses another directory"
+        _log.log(level, text, model, preface, _outlook(estimate), _earlier_runs(client, model, estimate))
+
+
+def log_end(model: str, shown: Mapping[str, Any]) -> None:
+    """Logs what a sizeable run has left on disk, if log_start() was called for it. `shown` is the result of show()."""
+    estimate = _estimates.pop(model, None)
+    if estimate is None or not shown.get("disk_bytes"):
+        return
+    left, archived = shown["disk_bytes"], shown["aside_bytes"]
+    # The last checkpoint waits for the slowest rank, which may outlive this process.
+    if any(rank["attached"] for rank in shown["ranks"]):
+        left += _version_bytes(shown)
+    if not (estimate.is_sizeable or _is_sizeable(left * estimate.node_factor, estimate.directory, estimate.is_local)):
+        return
+    notes = f" ({size(archived)} of it in archived runs)" if archived else ""
+    if estimate.node_factor > 1:
+        notes += f" for this node, and up to {size(left * estimate.node_factor)} for all nodes"
+    named = os.environ.get("EMAD_STATE_DIR")
+    command = (f"EMAD_STATE_DIR={shlex.quote(named)} " if named else "") + f"emactl remove {shlex.quote(model)}"
+    advice = "" if estimate.is_sizeable else ". EMAD_STATE_DIR chooses another directory"
+    text = "%s: the run has left %s in %s%s. Once you have exported what you need, `%s` frees that%s"
+    _log.warning(text, model, size(left), estimate.directory, notes, command, advice)
+
+
+def _version_bytes(shown: Mapping[str, Any]) -> int:
+    """A checkpoint, or a version that is kept because it was scored, contains all profiles."""
+    return sum(profile["image_bytes"] for profile in shown["profiles"])
+
+
+def _estimate(shown: Mapping[str, Any], factors: tuple[float, float], is_scored: bool, is_local: bool) -> Estimate:
+    directory = str(PurePath(shown["checkpoint"]["directory"]).parent.parent)
+    # The last checkpoint of a finished run is kept in addition to those that checkpoint-keep= counts.
+    count = shown["checkpoint"].get("keep", _CHECKPOINT_KEEP) + 1
+    if shown["attributes"].get("emad.nodes", {}).get("nodes", 1) > 1:
+        count += _SHARD_EXTRA
+    checkpoints, version = _version_bytes(shown) * count * factors[0], _version_bytes(shown) * factors[1]
+    snapshot = factors[1] * sum(row["image_bytes"] for row in shown["profiles"] if "snapshot=" in row["schedule"])
+    estimate = Estimate(directory, is_local, factors[0], checkpoints, snapshot, version, is_sizeable=False)
+    expected = estimate.total + is_scored * (1 + _OTHER_SCORED) * version
+    return estimate._replace(is_sizeable=_is_sizeable(expected, directory, is_local))
+
+
+def _free_bytes(directory: str, is_local: bool) -> int | None:
+    with contextlib.suppress(OSError):  # A service's directory may be hidden from its users.
+        if is_local and (usage := shutil.disk_usage(directory)).total:
+            return usage.free
+    return None
+
+
+def _is_sizeable(count: float, directory: str, is_local: bool) -> bool:
+    free = _free_bytes(directory, is_local)
+    return count >= _SIZEABLE_BYTES or (free is not None and count >= _SIZEABLE_SHARE * free)
+
+
+def _outlook(estimate: Estimate) -> str:
+    free = _free_bytes(estimate.directory, estimate.is_local)
+    nodes = " for all nodes" if estimate.node_factor > 1 else ""
+    where = f"{nodes} in {estimate.directory}" + ("" if free is None else f", where {size(free)} are free")
+    if estimate.snapshot:
+        run = (
+            f"With {_SNAPSHOTS} snapshots the run takes up to {size(estimate.total)} of disk{where}. That includes "
+            f"{size(estimate.checkpoints)} of checkpoints, and {size(estimate.snapshot)} for each snapshot"
+        )
+    else:
+        run = f"The run's checkpoints take up to {size(estimate.total)} of disk{where}"
+    others = size(_OTHER_SCORED * estimate.version)
+    return f"{run}. Scores add {size(estimate.version)} per metric, and up to {others} for other evaluated versions"
+
+
+def _earlier_runs(client: Client, model: str, estimate: Estimate) -> str:
+    try:
+        rows = client.list(_ANSWER_SECONDS)["models"]
+    except Error:
+        return ""
+    count = 0
+    for row in rows:
+        is_own = row["model"] == model or row["model"].startswith(f"{model}+rank")
+        count += row.get("aside_bytes" if is_own else "disk_bytes") or 0
+    if not count:
+        return "No earlier run is stored there. "
+    return f"Earlier runs take {size(count)} there{' for this node' if estimate.node_factor > 1 else ''}. "

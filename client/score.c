@@ -48,6 +48,7 @@ struct scoring {
 	struct emad_scored *ret_scored;
 	char *name;
 	size_t capacity;
+	enum { SCORING_WAITS, SCORING_BEGINS, SCORING_REMOVES } kind;
 };
 
 static int score_request(struct emad_client *client, const struct scoring *scoring, struct reason *reason)
@@ -62,6 +63,8 @@ static int score_request(struct emad_client *client, const struct scoring *scori
 	request_set(&request, timeout_ms, (uint64_t)wanted_ms);
 	request_set(&request, client, client->id);
 	request_fill(&request, scoring->score);
+	if (scoring->kind != SCORING_WAITS)
+		request_set(&request, keep, scoring->kind == SCORING_BEGINS);
 	code = client_ask(client, &request, client_deadline(wanted_ms), &answer, reason);
 	if (code)
 		return code;
@@ -118,20 +121,40 @@ static int nodes_score_request(struct emad_client *client, struct scoring scorin
 	return code;
 }
 
-int emad_score_keep(struct emad_client *client, const char *model, const struct emad_score *score, int timeout_ms,
-                    struct emad_scored *ret_scored, char *name, size_t capacity)
+static int score_give(struct emad_client *client, struct scoring scoring)
 {
-	const struct scoring scoring = {model, score, timeout_ms, ret_scored, name, capacity};
+	const struct emad_score *score = scoring.score;
 	struct reason reason = {.text = ""};
 	int code = client_check(client, &reason);
 
 	if (code == 0)
-		code = score ? client_model_check(model, &reason) : reason_set(&reason, STATUS_EARGUMENT, "score is NULL");
+		code = score ? client_model_check(scoring.model, &reason)
+			     : reason_set(&reason, STATUS_EARGUMENT, "score is NULL");
 	if (code == 0 && score->name)
 		code = score_name_check(score->name, strlen(score->name), &reason);
 	if (code == 0)
 		code = client->node_count > 0 ? nodes_score_request(client, scoring, &reason) : score_request(client, &scoring, &reason);
 	return error_report(code, &reason);
+}
+
+int emad_score_keep(struct emad_client *client, const char *model, const struct emad_score *score, int timeout_ms,
+                    struct emad_scored *ret_scored, char *name, size_t capacity)
+{
+	return score_give(client,
+			  (struct scoring){model, score, timeout_ms, ret_scored, name, capacity, SCORING_WAITS});
+}
+
+int emad_score_begin(struct emad_client *client, const char *model, const struct emad_score *score, int timeout_ms,
+		     struct emad_scored *ret_scored)
+{
+	return score_give(client, (struct scoring){model, score, timeout_ms, ret_scored, NULL, 0, SCORING_BEGINS});
+}
+
+int emad_score_remove(struct emad_client *client, const char *model, uint64_t step, int timeout_ms)
+{
+	const struct emad_score score = {.step = step};
+
+	return score_give(client, (struct scoring){model, &score, timeout_ms, NULL, NULL, 0, SCORING_REMOVES});
 }
 
 int emad_score(struct emad_client *client, const char *model, const struct emad_score *score, int timeout_ms,

@@ -62,7 +62,8 @@ struct text_list {
 	X(TEXT, attributes, "JSON object of plain model attributes")                                                  \
 	X(BOOL, dry_run, "only say what would happen")                                                                \
 	X(BOOL, keep, "whether the checkpoint is permanent; in `view` and `lease`: wait while a load can be undone; " \
-	  "in `undo_hold`: record the runs of the name; in `name_lock`: true locks, false unlocks")                   \
+	  "in `undo_hold`: record the runs of the name; in `name_lock`: true locks, false unlocks; "                  \
+	  "in `score`: true answers before the disk has it, false removes the scores of the step")                    \
 	X(BOOL, before_change, "of the version from before the latest change of tensors, ranks or profiles alone")      \
 	X(BOOL, chunked, "the snapshot came by `chunk`: take it only when every byte of it is there")                 \
 	X(U64, offset, "first byte, in the snapshot or in the image")                                                 \

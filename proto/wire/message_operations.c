@@ -291,7 +291,7 @@ const struct message_operation message_operations[OPERATION_COUNT] = {
 			.access = ACCESS_PUSH,
 			.whose = WHOSE_ALL,
 			.required = HAS(model) | HAS(step),
-			.optional = HAS(profile) | HAS(score) | HAS(value) | HAS(lower) |
+			.optional = HAS(profile) | HAS(score) | HAS(value) | HAS(lower) | HAS(keep) |
 				    HAS(wait) | HAS(published_us) | HAS(version) | HAS(average_id) | HAS(timeout_ms) |
 				    HAS(agent) | HAS(client),
 			.waits_for = WAITS_FOR_CHANGE,

@@ -38,7 +38,9 @@ ONE_FILE_EACH = (
 )
 
 JANSSON_FILES = ("client/emactl/terminal/answer.h", "daemon/core/common/attributes.c", "daemon/core/config/config_text.c",
-                 "daemon/core/model/generation_text.c", "daemon/core/model/generation_decode.c", "daemon/core/model/history.c", "daemon/core/model/scores.c", "daemon/core/common/json_text.c",
+                 "daemon/core/model/generation_text.c", "daemon/core/model/generation_decode.c",
+                 "daemon/core/model/history.c", "daemon/core/model/scores.c",
+                 "daemon/core/model/scores_text.c", "daemon/core/common/json_text.c",
                  "daemon/core/report/report_json.h")
 
 PURE = ("proto/", "daemon/core/")

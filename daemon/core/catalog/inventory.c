@@ -170,7 +170,7 @@ void stored_directory_finish(struct stored_directory *directory)
 	directory->checkpoint_count = 0;
 }
 
-static int scores_summarize(const struct json_t *scores, struct run_summary *summary)
+static int scores_summarize(const struct scores *scores, struct run_summary *summary)
 {
 	struct score best[SCORE_NAME_COUNT_MAX];
 	struct kept_version kept;
@@ -182,8 +182,10 @@ static int scores_summarize(const struct json_t *scores, struct run_summary *sum
 	summary->kept = summary->kept_count > 0 ? calloc(summary->kept_count, sizeof *summary->kept) : NULL;
 	if ((summary->best_count > 0 && !summary->best) || (summary->kept_count > 0 && !summary->kept))
 		return -ENOMEM;
-	for (size_t i = 0; i < summary->kept_count; i++)
+	for (size_t i = 0; i < summary->kept_count; i++) {
 		(void)scores_read_kept(scores, i, &summary->kept[i]);
+		summary->kept[i].is_best = scores_have_best(scores, summary->kept[i].step);
+	}
 	for (size_t i = 0; i < summary->best_count; i++) {
 		struct best_score *to = &summary->best[i];
 

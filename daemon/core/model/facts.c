@@ -122,7 +122,7 @@ void facts_take_metadata(struct model_facts *facts, char *metadata)
 	facts->metadata = metadata;
 }
 
-struct json_t *facts_scores(struct model_facts *facts)
+struct scores *facts_scores(struct model_facts *facts)
 {
 	if (!facts->scores)
 		facts->scores = scores_create();

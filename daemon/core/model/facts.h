@@ -14,7 +14,7 @@
 #include "proto/util/lineage.h"
 
 struct host;
-struct json_t;
+struct scores;
 
 /*
  * Flags and numbers that a restart keeps by their names: X(type, name). An older daemon or checkpoint that does not know one
@@ -71,7 +71,7 @@ struct model_facts {
 	bool managed;     /* profiles were changed on request: later registrations take them as they are */
 	char *attributes; /* owned; compact JSON object */
 	char *metadata;   /* owned; of the newest version; NULL for none */
-	struct json_t *scores; /* owned; scores.h; NULL for none */
+	struct scores *scores; /* owned; scores.h; NULL for none */
 };
 
 /* The facts of a model that nobody has registered yet. -ENOMEM. */
@@ -119,7 +119,7 @@ void facts_take_attributes(struct model_facts *facts, char *attributes);
 void facts_take_metadata(struct model_facts *facts, char *metadata);
 
 /* The scores, made where there are none. NULL: no memory. */
-struct json_t *facts_scores(struct model_facts *facts);
+struct scores *facts_scores(struct model_facts *facts);
 
 /* Moves all facts of `others` to `facts`; `others` are left without texts and scores. */
 void facts_take(struct model_facts *facts, struct model_facts *others);

@@ -11,6 +11,7 @@
 
 #include "daemon/core/common/json_text.h"
 #include "daemon/core/model/generation_members.h"
+#include "daemon/core/model/scores_text.h"
 #include "daemon/core/model/update/seen.h"
 #include "proto/util/name.h"
 
@@ -413,11 +414,11 @@ static int facts_decode(struct source *source, struct generation *generation, st
 	int code;
 
 	members_get(source, generation);
-	/* A model that nobody has scored has none. */
-	generation->facts.scores = json_incref(json_object_get(source->object, "scores"));
 	lineage_get(source, &generation->facts);
 	generation->facts.coalesces = strcmp(string_get(source, "policy"), "coalesce") == 0;
 	code = owners_get(source, generation);
+	if (!code)
+		code = scores_decode(json_object_get(source->object, "scores"), &generation->facts.scores);
 	if (!code)
 		code = copy_get(source, "attributes", &generation->facts.attributes);
 	if (!code)

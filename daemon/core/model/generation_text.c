@@ -10,6 +10,8 @@
 
 #include "daemon/core/common/json_text.h"
 #include "daemon/core/model/generation_members.h"
+#include "daemon/core/model/scores.h"
+#include "daemon/core/model/scores_text.h"
 #include "daemon/core/model/update/seen.h"
 
 static json_t *number(uint64_t value)
@@ -141,6 +143,27 @@ static void seen_put(bool *whole, json_t *root, const struct seen_record *seen)
 	free(text);
 }
 
+/* Returns the text of an object with "scores" as a further member, or NULL. Frees `object`. */
+static char *scores_add(char *object, const struct scores *scores)
+{
+	char *text = NULL;
+	size_t bytes;
+	FILE *file = open_memstream(&text, &bytes);
+	bool is_whole = file != NULL;
+
+	if (file) {
+		fprintf(file, "%.*s,\"scores\":", (int)strlen(object) - 1, object);
+		scores_write(scores, file);
+		is_whole = fputs("}", file) >= 0 && !ferror(file);
+		is_whole = fclose(file) == 0 && is_whole;
+	}
+	free(object);
+	if (is_whole)
+		return text;
+	free(text);
+	return NULL;
+}
+
 char *generation_facts_encode(const struct generation *generation)
 {
 	bool is_whole = true, *whole = &is_whole;
@@ -161,8 +184,6 @@ char *generation_facts_encode(const struct generation *generation)
 	put(whole, root, "guards", json_string(guards));
 	put(whole, root, "attributes", json_string(generation->facts.attributes));
 	put(whole, root, "metadata", generation->facts.metadata ? json_string(generation->facts.metadata) : json_null());
-	if (generation->facts.scores)
-		put(whole, root, "scores", json_incref(generation->facts.scores));
 	for (uint32_t p = 0; p < generation->profile_count; p++)
 		if (json_array_append_new(profiles, profile_row(whole, &generation->profiles[p])) != 0)
 			is_whole = false;
@@ -173,7 +194,7 @@ char *generation_facts_encode(const struct generation *generation)
 		seen_put(whole, root, generation->seen);
 	text = is_whole ? json_text(root) : NULL;
 	json_decref(root);
-	return text;
+	return text && generation->facts.scores ? scores_add(text, generation->facts.scores) : text;
 }
 
 static char *tensor_text(const struct tensor *tensor)
@@ -277,7 +298,7 @@ void generation_finish(struct generation *generation)
 	generation->holders = NULL;
 	free(generation->facts.attributes);
 	free(generation->facts.metadata);
-	json_decref(generation->facts.scores);
+	scores_destroy(generation->facts.scores);
 	manifest_destroy(generation->manifest);
 	free(generation->value_squares);
 	free(generation->seen);

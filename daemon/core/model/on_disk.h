@@ -82,7 +82,7 @@ enum checkpoint_purpose {
 
 struct checkpoint {
 	enum checkpoint_state state;
-	const struct store_job *writing; /* NULL: none is being written */
+	struct store_job *writing; /* NULL: none is being written */
 
 	/* What is on disk. */
 	bool owns;        /* the model's directory holds checkpoints of this very run */
@@ -105,6 +105,7 @@ struct checkpoint {
 	/* Requests, by their tickets: the last of each purpose, and the last that has an answer. */
 	uint64_t asked[CHECKPOINT_PURPOSE_COUNT], answered;
 	int answer;
+	uint64_t background_ticket; /* of the last request for scores that nobody waits for */
 
 	uint32_t failure_count; /* since a checkpoint was written */
 	uint64_t retry_ms;

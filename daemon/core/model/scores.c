@@ -1,5 +1,8 @@
 /*
  * Keeps the table of scores. See scores.h.
+ *
+ * Each metric of a validation is a request of its own, and each logging step reads the table. So no question takes more
+ * than a few passes over the rows, and a row is formatted only once.
  */
 #include "daemon/core/model/scores.h"
 
@@ -12,166 +15,371 @@
 #include <string.h>
 
 #include "daemon/core/common/retention.h"
+#include "daemon/core/model/scores_table.h"
+#include "proto/util/array.h"
 
-struct json_t *scores_create(void)
+enum { NO_METRIC = SCORE_NAME_COUNT_MAX };
+
+struct scores *scores_create(void)
 {
-	return json_object();
+	struct scores *scores = calloc(1, sizeof *scores);
+
+	if (scores)
+		scores->pending_step = NO_STEP;
+	return scores;
 }
 
-void scores_destroy(struct json_t *scores)
+void scores_destroy(struct scores *scores)
 {
-	json_decref(scores);
+	if (!scores)
+		return;
+	free(scores->rows);
+	free(scores->kept);
+	free(scores);
 }
 
 /* ---- reading ----------------------------------------------------------------------------------------------------- */
 
-static json_t *rows_of(const json_t *scores)
+static size_t row_count_of(const struct scores *scores)
 {
-	return json_object_get(scores, "rows");
+	return scores ? scores->row_count : 0;
 }
 
-static json_t *kept_of(const json_t *scores)
+static size_t kept_count_of(const struct scores *scores)
 {
-	return json_object_get(scores, "kept");
+	return scores ? scores->kept_count : 0;
 }
 
-bool scores_equal(const struct json_t *scores, const struct json_t *others)
+static uint32_t metric_find(const struct scores *scores, const char *name)
 {
-	return scores == others || json_equal(scores, others);
+	for (uint32_t m = 0; scores && m < SCORE_NAME_COUNT_MAX; m++)
+		if (scores->metrics[m].row_count > 0 && strcmp(scores->metrics[m].name, name) == 0)
+			return m;
+	return NO_METRIC;
 }
 
-bool scores_are_empty(const struct json_t *scores)
+static struct score score_of(const struct scores *scores, const struct score_row *row)
 {
-	return json_array_size(rows_of(scores)) == 0 && json_array_size(kept_of(scores)) == 0;
-}
-
-bool scores_read(const struct json_t *scores, size_t index, struct score *ret_score)
-{
-	const json_t *row = json_array_get(rows_of(scores), index), *value = json_array_get(row, 3);
-
-	*ret_score = (struct score){
-		.step = (uint64_t)json_integer_value(json_array_get(row, 0)),
-		.branch = (uint64_t)json_integer_value(json_array_get(row, 5)),
-		.name = json_string_value(json_array_get(row, 1)),
-		.profile = json_string_value(json_array_get(row, 2)),
-		.value = json_is_number(value) ? json_number_value(value) : (double)NAN,
-		.is_lower_better = json_is_true(json_array_get(row, 4)),
+	return (struct score){
+		.name = scores->metrics[row->metric].name,
+		.profile = row->profile,
+		.value_text = row->value_text,
+		.step = row->step,
+		.branch = row->branch,
+		.value = row->value,
+		.is_lower_better = scores->metrics[row->metric].is_lower_better,
 	};
-	return ret_score->name && ret_score->profile;
 }
 
-bool scores_lower(const struct json_t *scores, const char *name)
+bool scores_read(const struct scores *scores, size_t index, struct score *ret_score)
 {
-	struct score at;
-
-	for (size_t i = 0; scores_read(scores, i, &at); i++)
-		if (strcmp(at.name, name) == 0)
-			return at.is_lower_better;
-	return score_name_direction(name) == SCORE_LOWER;
+	if (index < row_count_of(scores))
+		*ret_score = score_of(scores, &scores->rows[index]);
+	return index < row_count_of(scores);
 }
 
-/* The index of a step in the list of versions on disk; the list's length: the step is not in it. */
-static size_t kept_index(const json_t *scores, uint64_t step)
+bool scores_read_kept(const struct scores *scores, size_t index, struct kept_version *ret_version)
 {
-	const json_t *kept = kept_of(scores);
-	size_t i = 0;
-
-	while (i < json_array_size(kept) && (uint64_t)json_integer_value(json_array_get(kept, i)) != step)
-		i++;
-	return i;
+	if (index < kept_count_of(scores))
+		*ret_version = scores->kept[index];
+	return index < kept_count_of(scores);
 }
 
-bool scores_keep(const struct json_t *scores, uint64_t step)
+static bool is_same(const struct score *score, const struct score *other)
 {
-	return kept_index(scores, step) < json_array_size(kept_of(scores));
+	return score->step == other->step && score->branch == other->branch &&
+	       score->is_lower_better == other->is_lower_better && strcmp(score->name, other->name) == 0 &&
+	       strcmp(score->profile, other->profile) == 0 && strcmp(score->value_text, other->value_text) == 0;
 }
 
-static bool is_better(const struct score *score, const struct score *other)
+bool scores_equal(const struct scores *scores, const struct scores *others)
 {
-	if (!isfinite(score->value))
+	struct score at, other;
+
+	if (row_count_of(scores) != row_count_of(others) || kept_count_of(scores) != kept_count_of(others))
 		return false;
-	return score->is_lower_better ? score->value < other->value : score->value > other->value;
-}
-
-/* Finds the best score of a name; of equal ones the first. */
-static bool best_find(const json_t *scores, const char *name, bool is_kept, struct score *ret_best)
-{
-	bool found = false;
-	struct score at;
-
-	for (size_t i = 0; scores_read(scores, i, &at); i++) {
-		if (strcmp(at.name, name) != 0 || !isfinite(at.value) || (found && !is_better(&at, ret_best)) ||
-		    (is_kept && !scores_keep(scores, at.step)))
-			continue;
-		*ret_best = at;
-		found = true;
-	}
-	return found;
-}
-
-bool scores_best_kept(const struct json_t *scores, const char *name, struct score *ret_best)
-{
-	return best_find(scores, name, true, ret_best);
-}
-
-bool scores_best(const struct json_t *scores, const char *name, struct score *ret_best)
-{
-	struct score kept;
-
-	if (!best_find(scores, name, false, ret_best))
-		return false;
-	if (best_find(scores, name, true, &kept) && !is_better(ret_best, &kept))
-		*ret_best = kept;
+	for (size_t i = 0; scores_read(scores, i, &at) && scores_read(others, i, &other); i++)
+		if (!is_same(&at, &other))
+			return false;
+	for (size_t k = 0; k < kept_count_of(scores); k++)
+		if (scores->kept[k].step != others->kept[k].step || scores->kept[k].writer != others->kept[k].writer)
+			return false;
 	return true;
 }
 
-bool scores_want(const struct json_t *scores, const struct score *score)
+bool scores_are_empty(const struct scores *scores)
 {
-	struct score best;
+	return row_count_of(scores) == 0 && kept_count_of(scores) == 0;
+}
 
-	return isfinite(score->value) && (!best_find(scores, score->name, true, &best) || is_better(score, &best));
+bool scores_lower(const struct scores *scores, const char *name)
+{
+	const uint32_t m = metric_find(scores, name);
+
+	return m != NO_METRIC ? scores->metrics[m].is_lower_better : score_name_direction(name) == SCORE_LOWER;
+}
+
+/* The index of a step in the list of versions on disk; the list's length: the step is not in it. */
+static size_t kept_index(const struct scores *scores, uint64_t step)
+{
+	size_t k = 0;
+
+	while (k < kept_count_of(scores) && scores->kept[k].step != step)
+		k++;
+	return k;
+}
+
+bool scores_keep(const struct scores *scores, uint64_t step)
+{
+	return kept_index(scores, step) < kept_count_of(scores);
+}
+
+uint64_t scores_pending(const struct scores *scores)
+{
+	return scores ? scores->pending_step : NO_STEP;
+}
+
+/* ---- best scores ------------------------------------------------------------------------------------------------- */
+
+/* Every finite value is better than no row at all. */
+static bool is_better(double value, const struct score_row *row, bool is_lower_better)
+{
+	return isfinite(value) && (!row || (is_lower_better ? value < row->value : value > row->value));
+}
+
+static bool beats(const struct scores *scores, const struct score_row *row, const struct score_row *other)
+{
+	return is_better(row->value, other, scores->metrics[row->metric].is_lower_better);
+}
+
+/* What one pass finds out about all metrics. The entries of NO_METRIC stay NULL. */
+struct ranking {
+	uint32_t count, order[SCORE_NAME_COUNT_MAX]; /* the metrics, in the order of their first rows */
+	struct {
+		const struct score_row *last, *best, *best_kept; /* see scores_best and scores_best_kept; NULL: none */
+	} of[SCORE_NAME_COUNT_MAX + 1];
+};
+
+static struct ranking ranking_of(const struct scores *scores)
+{
+	struct ranking ranking = {.count = 0};
+
+	for (size_t i = 0; i < row_count_of(scores); i++) {
+		const struct score_row *row = &scores->rows[i];
+		const uint32_t m = row->metric;
+
+		if (!ranking.of[m].last)
+			ranking.order[ranking.count++] = m;
+		ranking.of[m].last = row;
+		if (beats(scores, row, ranking.of[m].best))
+			ranking.of[m].best = row;
+		if (beats(scores, row, ranking.of[m].best_kept) && scores_keep(scores, row->step))
+			ranking.of[m].best_kept = row;
+	}
+	for (uint32_t m = 0; m < SCORE_NAME_COUNT_MAX; m++)
+		if (ranking.of[m].best_kept && !beats(scores, ranking.of[m].best, ranking.of[m].best_kept))
+			ranking.of[m].best = ranking.of[m].best_kept;
+	return ranking;
+}
+
+/* Whether a row is the best of its name, or the best whose version is kept. */
+static bool is_best(const struct ranking *ranking, const struct score_row *row)
+{
+	return row == ranking->of[row->metric].best || row == ranking->of[row->metric].best_kept;
+}
+
+static bool has_best(const struct ranking *ranking, uint64_t step)
+{
+	for (uint32_t m = 0; m < SCORE_NAME_COUNT_MAX; m++) {
+		const struct score_row *best = ranking->of[m].best, *kept = ranking->of[m].best_kept;
+
+		if ((best && best->step == step) || (kept && kept->step == step))
+			return true;
+	}
+	return false;
+}
+
+bool scores_have_best(const struct scores *scores, uint64_t step)
+{
+	const struct ranking ranking = ranking_of(scores);
+
+	return has_best(&ranking, step);
+}
+
+bool scores_best(const struct scores *scores, const char *name, struct score *ret_best)
+{
+	const struct score_row *best = ranking_of(scores).of[metric_find(scores, name)].best;
+
+	if (best)
+		*ret_best = score_of(scores, best);
+	return best != NULL;
+}
+
+bool scores_best_kept(const struct scores *scores, const char *name, struct score *ret_best)
+{
+	const struct score_row *best = ranking_of(scores).of[metric_find(scores, name)].best_kept;
+
+	if (best)
+		*ret_best = score_of(scores, best);
+	return best != NULL;
+}
+
+bool scores_want(const struct scores *scores, const struct score *score)
+{
+	const struct score_row *best = ranking_of(scores).of[metric_find(scores, score->name)].best_kept;
+
+	return is_better(score->value, best, score->is_lower_better);
+}
+
+size_t scores_list_best(const struct scores *scores, struct score ret_best[SCORE_NAME_COUNT_MAX])
+{
+	const struct ranking ranking = ranking_of(scores);
+	size_t count = 0;
+
+	for (uint32_t n = 0; n < ranking.count; n++)
+		if (ranking.of[ranking.order[n]].best)
+			ret_best[count++] = score_of(scores, ranking.of[ranking.order[n]].best);
+	return count;
+}
+
+size_t scores_list_names(const struct scores *scores, const char *ret_names[SCORE_NAME_COUNT_MAX])
+{
+	const struct ranking ranking = ranking_of(scores);
+
+	for (uint32_t n = 0; n < ranking.count; n++)
+		ret_names[n] = scores->metrics[ranking.order[n]].name;
+	return ranking.count;
+}
+
+/* ---- rows -------------------------------------------------------------------------------------------------------- */
+
+/* The bytes that scores_write takes for a row and its comma, but for "true" or "false". */
+static uint32_t text_bytes_of(const struct scores *scores, const struct score_row *row)
+{
+	const char *name = scores->metrics[row->metric].name;
+	int bytes = snprintf(NULL, 0, "[%" PRId64 ",\"%s\",\"%s\",%s,],", (int64_t)row->step, name, row->profile,
+			     row->value_text);
+
+	for (const char *escaped = strpbrk(name, "\"\\"); escaped; escaped = strpbrk(escaped + 1, "\"\\"))
+		bytes++;
+	if (row->branch != 0)
+		bytes += snprintf(NULL, 0, ",%" PRId64, (int64_t)row->branch);
+	return (uint32_t)bytes;
+}
+
+static int value_format(double value, char ret_text[SCORE_TEXT_BYTES])
+{
+	json_t *number = isfinite(value) ? json_real(value) : json_null();
+	const size_t bytes = number ? json_dumpb(number, ret_text, SCORE_TEXT_BYTES - 1, JSON_ENCODE_ANY) : 0;
+
+	json_decref(number);
+	if (bytes == 0 || bytes >= SCORE_TEXT_BYTES)
+		return -ENOMEM;
+	ret_text[bytes] = '\0';
+	return 0;
+}
+
+/* Makes a row, and room for it, so that nothing can fail once the table begins to change. */
+static int row_prepare(struct scores *scores, const struct score *score, struct score_row *ret_row)
+{
+	struct score_row *rows = array_grow(scores->rows, scores->row_count, &scores->row_capacity, sizeof *rows);
+
+	if (!rows)
+		return -ENOMEM;
+	scores->rows = rows;
+	*ret_row = (struct score_row){
+		.step = score->step,
+		.branch = score->branch,
+		.value = isfinite(score->value) ? score->value : (double)NAN,
+	};
+	snprintf(ret_row->profile, sizeof ret_row->profile, "%s", score->profile);
+	return value_format(score->value, ret_row->value_text);
+}
+
+/* All scores of a name have the direction that was given last. STATUS_ELIMIT: the name is new, and no place is free. */
+static int row_insert(struct scores *scores, size_t index, struct score_row row, const struct score *score)
+{
+	row.metric = metric_find(scores, score->name);
+	for (uint32_t m = 0; row.metric == NO_METRIC && m < SCORE_NAME_COUNT_MAX; m++) {
+		if (scores->metrics[m].row_count == 0) {
+			snprintf(scores->metrics[m].name, sizeof scores->metrics[m].name, "%s", score->name);
+			row.metric = m;
+		}
+	}
+	if (row.metric == NO_METRIC)
+		return STATUS_ELIMIT;
+	scores->metrics[row.metric].is_lower_better = score->is_lower_better;
+	scores->metrics[row.metric].row_count++;
+	row.text_bytes = text_bytes_of(scores, &row);
+	memmove(&scores->rows[index + 1], &scores->rows[index], (scores->row_count++ - index) * sizeof row);
+	scores->rows[index] = row;
+	return 0;
+}
+
+static void row_remove(struct scores *scores, size_t index)
+{
+	scores->metrics[scores->rows[index].metric].row_count--;
+	memmove(&scores->rows[index], &scores->rows[index + 1], (--scores->row_count - index) * sizeof *scores->rows);
+}
+
+static void rows_drop(struct scores *scores, uint64_t step_min, uint64_t step_max)
+{
+	for (size_t i = row_count_of(scores); i-- > 0;)
+		if (scores->rows[i].step >= step_min && scores->rows[i].step <= step_max)
+			row_remove(scores, i);
+}
+
+int scores_append(struct scores *scores, const struct score *score)
+{
+	struct score_row row;
+	const int code = row_prepare(scores, score, &row);
+
+	return code ? code : row_insert(scores, scores->row_count, row, score);
+}
+
+void scores_note_branch(struct scores *scores, uint64_t step, uint64_t branch)
+{
+	for (size_t i = 0; i < row_count_of(scores); i++) {
+		struct score_row *row = &scores->rows[i];
+
+		if (row->step > step && row->branch == 0) {
+			row->branch = branch;
+			row->text_bytes = text_bytes_of(scores, row);
+		}
+	}
 }
 
 /* ---- room -------------------------------------------------------------------------------------------------------- */
 
-static bool is_alike(const struct score *score, const struct score *other)
+static bool is_alike(const struct score_row *row, const struct score_row *other)
 {
-	return strcmp(score->name, other->name) == 0 && strcmp(score->profile, other->profile) == 0;
-}
-
-/* Whether a row is the best of its name, or the best whose version is kept. */
-static bool is_best(const json_t *scores, const struct score *score)
-{
-	struct score best;
-
-	return (scores_best(scores, score->name, &best) && best.step == score->step && is_alike(&best, score)) ||
-	       (scores_best_kept(scores, score->name, &best) && best.step == score->step && is_alike(&best, score));
+	return row->metric == other->metric && strcmp(row->profile, other->profile) == 0;
 }
 
 /* How far apart the two rows around a row are, of the same name and profile, in steps. UINT64_MAX: the row is the first or the last. */
-static uint64_t gap_around(const json_t *scores, size_t index, const struct score *score)
+static uint64_t gap_around(const struct scores *scores, size_t index)
 {
-	struct score before = { .step = 0 }, behind = { .step = 0 };
+	const struct score_row *rows = scores->rows;
 	size_t i = index, j = index + 1;
 
-	while (i > 0 && scores_read(scores, i - 1, &before) && !is_alike(&before, score))
+	while (i > 0 && !is_alike(&rows[i - 1], &rows[index]))
 		i--;
-	while (scores_read(scores, j, &behind) && !is_alike(&behind, score))
+	while (j < scores->row_count && !is_alike(&rows[j], &rows[index]))
 		j++;
-	return i == 0 || j >= json_array_size(rows_of(scores)) ? UINT64_MAX : behind.step - before.step;
+	return i == 0 || j == scores->row_count ? UINT64_MAX : rows[j].step - rows[i - 1].step;
 }
 
 /* The index of the row that goes first if there are too many. */
-static size_t spare(const json_t *scores)
+static size_t spare(const struct scores *scores)
 {
+	const struct ranking ranking = ranking_of(scores);
 	uint64_t least = UINT64_MAX;
 	size_t chosen = SIZE_MAX, oldest = SIZE_MAX;
-	struct score at;
 
-	for (size_t i = 0; scores_read(scores, i, &at); i++) {
-		const uint64_t gap = gap_around(scores, i, &at);
+	for (size_t i = 0; i < scores->row_count; i++) {
+		const uint64_t gap = gap_around(scores, i);
 
-		if ((gap >= least && oldest != SIZE_MAX) || is_best(scores, &at))
+		if (is_best(&ranking, &scores->rows[i]))
 			continue;
 		if (oldest == SIZE_MAX)
 			oldest = i;
@@ -183,277 +391,168 @@ static size_t spare(const json_t *scores)
 	return chosen != SIZE_MAX ? chosen : oldest != SIZE_MAX ? oldest : 0;
 }
 
-static void thin(json_t *scores)
+static bool has_too_many(const struct scores *scores)
 {
-	json_t *rows = rows_of(scores);
+	size_t bytes = strlen("[]") - strlen(",");
 
-	while (json_array_size(rows) > SCORE_COUNT_MAX || json_dumpb(rows, NULL, 0, JSON_COMPACT) > SCORES_BYTES_MAX)
-		json_array_remove(rows, spare(scores));
-}
-
-/* The last score of a name. */
-struct last {
-	const char *name;
-	uint64_t step;
-};
-
-/* Lists the names, with the latest step of each. */
-static uint32_t names_list(const json_t *scores, struct last names[SCORE_NAME_COUNT_MAX])
-{
-	uint32_t count = 0;
-	struct score at;
-
-	for (size_t i = 0; scores_read(scores, i, &at); i++) {
-		uint32_t n = 0;
-
-		while (n < count && strcmp(names[n].name, at.name) != 0)
-			n++;
-		if (n == SCORE_NAME_COUNT_MAX)
-			continue;
-		count += n == count;
-		names[n] = (struct last){ at.name, at.step };
-	}
-	return count;
-}
-
-size_t scores_list_best(const struct json_t *scores, struct score ret_best[SCORE_NAME_COUNT_MAX])
-{
-	struct last names[SCORE_NAME_COUNT_MAX];
-	const uint32_t name_count = names_list(scores, names);
-	size_t count = 0;
-
-	for (uint32_t n = 0; n < name_count; n++)
-		count += scores_best(scores, names[n].name, &ret_best[count]);
-	return count;
-}
-
-static void name_drop(json_t *scores, const char *name)
-{
-	struct score at;
-
-	for (size_t i = 0; scores_read(scores, i, &at);) {
-		if (strcmp(at.name, name) == 0)
-			json_array_remove(rows_of(scores), i);
-		else
-			i++;
-	}
+	for (size_t i = 0; i < scores->row_count; i++)
+		bytes += scores->rows[i].text_bytes +
+			 (scores->metrics[scores->rows[i].metric].is_lower_better ? strlen("true") : strlen("false"));
+	return scores->row_count > SCORE_COUNT_MAX || bytes > SCORES_BYTES_MAX;
 }
 
 /* Makes sure that there is room for a score's name: one that is out of use gives way. STATUS_ELIMIT: all are in use. */
-static int name_admit(json_t *scores, const struct score *score, struct reason *reason)
+static int name_admit(struct scores *scores, const struct score *score, struct reason *reason)
 {
-	struct last names[SCORE_NAME_COUNT_MAX], oldest;
-	const uint32_t count = names_list(scores, names);
-	char gone[SCORE_NAME_BYTES_MAX + 1];
+	const struct ranking ranking = ranking_of(scores);
+	const struct score_row *oldest;
+	uint32_t gone;
 
 	reason->text[0] = '\0';
-	for (uint32_t n = 0; n < count; n++)
-		if (strcmp(names[n].name, score->name) == 0)
-			return 0;
-	if (count < SCORE_NAME_COUNT_MAX)
+	if (ranking.count < SCORE_NAME_COUNT_MAX || metric_find(scores, score->name) != NO_METRIC)
 		return 0;
-	oldest = names[0];
-	for (uint32_t n = 1; n < count; n++)
-		if (names[n].step < oldest.step)
-			oldest = names[n];
-	if (oldest.step >= score->step / 2)
+	oldest = ranking.of[ranking.order[0]].last;
+	for (uint32_t n = 1; n < ranking.count; n++)
+		if (ranking.of[ranking.order[n]].last->step < oldest->step)
+			oldest = ranking.of[ranking.order[n]].last;
+	if (oldest->step >= score->step / 2)
 		return reason_set(reason, STATUS_ELIMIT,
 		                  "a run can have at most %d metrics, so '%s' cannot be added: score fewer metrics",
 		                  SCORE_NAME_COUNT_MAX, score->name);
-	snprintf(gone, sizeof gone, "%s", oldest.name);
-	name_drop(scores, gone);
+	gone = oldest->metric;
 	reason_set(reason, 0,
 	           "the scores of '%s' (last given at step %" PRIu64 ") are dropped to make room for '%s': a run can "
 	           "have at most %d metrics",
-	           gone, oldest.step, score->name, SCORE_NAME_COUNT_MAX);
+	           scores->metrics[gone].name, oldest->step, score->name, SCORE_NAME_COUNT_MAX);
+	for (size_t i = scores->row_count; i-- > 0;)
+		if (scores->rows[i].metric == gone)
+			row_remove(scores, i);
 	return 0;
 }
 
-/* ---- changes ----------------------------------------------------------------------------------------------------- */
-
-/* The array of that name, made where there is none. NULL: no memory. */
-static json_t *array_of(json_t *scores, const char *name)
+int scores_put(struct scores *scores, const struct score *score, bool *ret_changed, struct reason *reason)
 {
-	if (!json_object_get(scores, name) && json_object_set_new(scores, name, json_array()) != 0)
-		return NULL;
-	return json_object_get(scores, name);
-}
-
-/* Has all scores of a name say what was said last: whether lower values are better. */
-static void direction_set(json_t *scores, const struct score *score)
-{
-	struct score at;
-
-	for (size_t i = 0; scores_read(scores, i, &at); i++)
-		if (strcmp(at.name, score->name) == 0 && at.is_lower_better != score->is_lower_better)
-			(void)json_array_set_new(json_array_get(rows_of(scores), i), 4, json_boolean(score->is_lower_better));
-}
-
-int scores_put(struct json_t *scores, const struct score *score, bool *ret_changed, struct reason *reason)
-{
-	json_t *rows = array_of(scores, "rows");
-	json_t *row = json_pack("[I, s, s, o, b]", (json_int_t)score->step, score->name, score->profile,
-	                        isfinite(score->value) ? json_real(score->value) : json_null(), score->is_lower_better);
-	struct score at;
+	struct score_row row;
+	struct score given = *score, at;
 	size_t i = 0;
-	int code;
+	int code = row_prepare(scores, score, &row);
 
-	if (!rows || !row ||
-	    (score->branch != 0 && json_array_append_new(row, json_integer((json_int_t)score->branch)) != 0)) {
-		json_decref(row);
-		return -ENOMEM;
-	}
-	code = name_admit(scores, score, reason);
-	if (code) {
-		json_decref(row);
-		return code;
-	}
-	while (scores_read(scores, i, &at) && at.step <= score->step && !(at.step == score->step && is_alike(&at, score)))
-		i++;
-	if (scores_read(scores, i, &at) && at.step == score->step) {
-		*ret_changed = !json_equal(json_array_get(rows, i), row);
-		code = json_array_set_new(rows, i, row);
-	} else {
-		*ret_changed = true;
-		code = json_array_insert_new(rows, i, row);
-	}
+	if (!code)
+		code = name_admit(scores, score, reason);
 	if (code)
-		return -ENOMEM;
-	direction_set(scores, score);
-	thin(scores);
-	return 0;
+		return code;
+	row.metric = metric_find(scores, score->name);
+	given.value_text = row.value_text;
+	while (i < scores->row_count && scores->rows[i].step <= row.step &&
+	       !(scores->rows[i].step == row.step && is_alike(&scores->rows[i], &row)))
+		i++;
+	*ret_changed = true;
+	if (scores_read(scores, i, &at) && at.step == row.step) {
+		*ret_changed = !is_same(&at, &given);
+		row_remove(scores, i);
+	}
+	code = row_insert(scores, i, row, score);
+	while (has_too_many(scores))
+		row_remove(scores, spare(scores));
+	return code;
 }
 
 /* ---- versions on disk -------------------------------------------------------------------------------------------- */
 
-struct step_key {
-	char text[21];
-};
-
-static struct step_key key_of(uint64_t step)
+void scores_forget_kept(struct scores *scores, uint64_t step)
 {
-	struct step_key key;
+	const size_t index = kept_index(scores, step);
 
-	snprintf(key.text, sizeof key.text, "%" PRIu64, step);
-	return key;
+	if (index == kept_count_of(scores))
+		return;
+	memmove(&scores->kept[index], &scores->kept[index + 1], (--scores->kept_count - index) * sizeof *scores->kept);
+	if (step == scores->pending_step)
+		scores->pending_step = NO_STEP;
 }
 
-static int writer_set(json_t *scores, uint64_t step, uint64_t writer)
+int scores_note_kept(struct scores *scores, uint64_t step, uint64_t writer)
 {
-	if (!json_object_get(scores, "writers") && json_object_set_new(scores, "writers", json_object()) != 0)
+	struct kept_version *kept =
+		scores ? array_grow(scores->kept, scores->kept_count, &scores->kept_capacity, sizeof *kept) : NULL;
+
+	if (!kept)
 		return -ENOMEM;
-	return json_object_set_new(json_object_get(scores, "writers"), key_of(step).text, json_integer((json_int_t)writer)) ? -ENOMEM : 0;
+	scores->kept = kept;
+	scores_forget_kept(scores, step);
+	kept[scores->kept_count++] = (struct kept_version){.step = step, .writer = writer};
+	return 0;
 }
 
-int scores_note_kept(struct json_t *scores, uint64_t step, uint64_t writer)
+int scores_note_pending(struct scores *scores, uint64_t step, uint64_t writer)
 {
-	json_t *kept = array_of(scores, "kept");
+	const int code = scores_note_kept(scores, step, writer);
 
-	if (!kept || writer_set(scores, step, writer) != 0)
-		return -ENOMEM;
-	/* The version that was kept last stands at the end. */
-	if (scores_keep(scores, step))
-		json_array_remove(kept, kept_index(scores, step));
-	return json_array_append_new(kept, json_integer((json_int_t)step)) == 0 ? 0 : -ENOMEM;
-}
-
-bool scores_have_best(const struct json_t *scores, uint64_t step)
-{
-	struct score at;
-
-	for (size_t i = 0; scores_read(scores, i, &at); i++)
-		if (at.step == step && is_best(scores, &at))
-			return true;
-	return false;
-}
-
-bool scores_read_kept(const struct json_t *scores, size_t index, struct kept_version *ret_version)
-{
-	const json_t *value = json_array_get(kept_of(scores), index);
-	const uint64_t step = (uint64_t)json_integer_value(value);
-
-	if (!value)
-		return false;
-	*ret_version = (struct kept_version){
-		.step = step,
-		.writer = (uint64_t)json_integer_value(json_object_get(json_object_get(scores, "writers"), key_of(step).text)),
-		.is_best = scores_have_best(scores, step),
-	};
-	return true;
-}
-
-int scores_name_writers(struct json_t *scores, uint64_t writer)
-{
-	struct kept_version version;
-	int code = 0;
-
-	for (size_t i = 0; !code && scores_read_kept(scores, i, &version); i++)
-		if (version.writer == 0)
-			code = writer_set(scores, version.step, writer);
+	if (!code)
+		scores->pending_step = step;
 	return code;
 }
 
-static void kept_remove(json_t *scores, size_t index, uint64_t step)
+void scores_name_writers(struct scores *scores, uint64_t writer)
 {
-	json_array_remove(kept_of(scores), index);
-	(void)json_object_del(json_object_get(scores, "writers"), key_of(step).text);
-}
-
-void scores_forget_kept(struct json_t *scores, uint64_t step)
-{
-	if (scores_keep(scores, step))
-		kept_remove(scores, kept_index(scores, step), step);
+	for (size_t k = 0; k < kept_count_of(scores); k++)
+		if (scores->kept[k].writer == 0)
+			scores->kept[k].writer = writer;
 }
 
 /*
  * For a score that was once the best of its name: the share of all steps since then during which it was. That estimates how likely
  * the checkpoint from which somebody resumes lies in that time. 0 for any other score.
  */
-static double reign_of(const json_t *scores, const struct score *score)
+static double reign_of(const struct scores *scores, const struct score_row *row)
 {
-	uint64_t beaten = UINT64_MAX, last = score->step;
-	struct score at;
+	uint64_t beaten = UINT64_MAX, last = row->step;
 
-	for (size_t i = 0; scores_read(scores, i, &at); i++) {
-		if (strcmp(at.name, score->name) != 0)
+	for (size_t i = 0; i < scores->row_count; i++) {
+		const struct score_row *at = &scores->rows[i];
+
+		if (at->metric != row->metric)
 			continue;
-		if (isfinite(at.value) && (at.step < score->step ? !is_better(score, &at) : at.step == score->step && is_better(&at, score)))
+		if (isfinite(at->value) &&
+		    (at->step < row->step ? !beats(scores, row, at) : at->step == row->step && beats(scores, at, row)))
 			return 0;
-		if (at.step > score->step && at.step < beaten && is_better(&at, score))
-			beaten = at.step;
-		last = at.step;
+		if (at->step > row->step && at->step < beaten && beats(scores, at, row))
+			beaten = at->step;
+		last = at->step;
 	}
-	return isfinite(score->value) && beaten != UINT64_MAX ? (double)(beaten - score->step) / (double)(last - score->step) : 0;
+	return isfinite(row->value) && beaten != UINT64_MAX ? (double)(beaten - row->step) / (double)(last - row->step) : 0;
 }
 
-static double worth_of(const json_t *scores, uint64_t step)
+static double worth_of(const struct scores *scores, uint64_t step)
 {
 	double worth = 0;
-	struct score at;
 
-	for (size_t i = 0; scores_read(scores, i, &at); i++)
-		if (at.step == step)
-			worth = fmax(worth, reign_of(scores, &at));
+	for (size_t i = 0; i < scores->row_count; i++)
+		if (scores->rows[i].step == step)
+			worth = fmax(worth, reign_of(scores, &scores->rows[i]));
 	return worth;
 }
 
-bool scores_drop(struct json_t *scores, struct kept_version *ret_version)
+bool scores_drop(struct scores *scores, struct kept_version *ret_version)
 {
-	const size_t count = json_array_size(kept_of(scores));
+	const size_t count = kept_count_of(scores);
+	const struct ranking ranking = ranking_of(scores);
 	struct retained *items = calloc(count + 1, sizeof *items);
-	struct kept_version version;
 	size_t chosen = SIZE_MAX;
 
 	/* Without memory all stay until the next score. */
 	if (!items)
 		return false;
-	for (size_t i = 0; scores_read_kept(scores, i, &version); i++)
-		items[i] = (struct retained){
+	for (size_t k = 0; k < count; k++) {
+		const uint64_t step = scores->kept[k].step;
+		const bool is_pinned = k + EVALUATED_COUNT_MAX >= count || has_best(&ranking, step);
+
+		items[k] = (struct retained){
 			.class = RETAINED_SCORED,
-			.step = version.step,
-			.worth = worth_of(scores, version.step),
-			.is_pinned = version.is_best || i + EVALUATED_COUNT_MAX >= count,
+			.step = step,
+			.worth = is_pinned ? 0 : worth_of(scores, step),
+			.is_pinned = is_pinned,
 		};
+	}
 	retention_decide(items, count, &(struct retention_limits){ .former_best_count = FORMER_BEST_COUNT_MAX });
 	for (size_t i = 0; i < count && chosen == SIZE_MAX; i++)
 		if (items[i].verdict != RETENTION_STAYS)
@@ -461,53 +560,28 @@ bool scores_drop(struct json_t *scores, struct kept_version *ret_version)
 	free(items);
 	if (!scores_read_kept(scores, chosen, ret_version))
 		return false;
-	kept_remove(scores, chosen, ret_version->step);
+	scores_forget_kept(scores, ret_version->step);
 	return true;
 }
 
-static void rows_drop(json_t *scores, uint64_t step_min, uint64_t step_max)
+bool scores_drop_step(struct scores *scores, uint64_t step, struct kept_version *ret_version)
 {
-	struct score at;
-
-	for (size_t i = 0; scores_read(scores, i, &at);) {
-		if (at.step >= step_min && at.step <= step_max)
-			json_array_remove(rows_of(scores), i);
-		else
-			i++;
-	}
-}
-
-bool scores_drop_step(struct json_t *scores, uint64_t step, struct kept_version *ret_version)
-{
-	const size_t index = kept_index(scores, step);
-	const bool is_kept = scores_read_kept(scores, index, ret_version);
+	const bool is_kept = scores_read_kept(scores, kept_index(scores, step), ret_version);
 
 	rows_drop(scores, step, step);
-	if (!is_kept)
-		return false;
-	kept_remove(scores, index, step);
-	return true;
+	scores_forget_kept(scores, step);
+	return is_kept;
 }
 
-bool scores_drop_behind(struct json_t *scores, uint64_t step, struct kept_version *ret_version)
+bool scores_drop_behind(struct scores *scores, uint64_t step, struct kept_version *ret_version)
 {
 	if (step < UINT64_MAX)
 		rows_drop(scores, step + 1, UINT64_MAX);
-	for (size_t i = 0; scores_read_kept(scores, i, ret_version); i++) {
+	for (size_t k = 0; scores_read_kept(scores, k, ret_version); k++) {
 		if (ret_version->step > step) {
-			kept_remove(scores, i, ret_version->step);
+			scores_forget_kept(scores, ret_version->step);
 			return true;
 		}
 	}
 	return false;
-}
-
-void scores_note_branch(struct json_t *scores, uint64_t step, uint64_t branch)
-{
-	struct score at;
-
-	/* Without memory a row stays as it is. */
-	for (size_t i = 0; branch != 0 && scores_read(scores, i, &at); i++)
-		if (at.step > step && at.branch == 0)
-			(void)json_array_append_new(json_array_get(rows_of(scores), i), json_integer((json_int_t)branch));
 }

@@ -1,14 +1,10 @@
 /*
  * What evaluations have said of an average's versions, and which versions are on disk for their scores
- * (daemon/core/store/scored.h). This table belongs to the model's facts, and is JSON, so that saved states and
- * checkpoints hold it as it is:
+ * (daemon/core/store/scored.h). This table belongs to the model's facts, so saved states and checkpoints hold it
+ * (scores_text.h).
  *
- *     {"rows": [[1000, "accuracy", "ema", 0.91, false], ...], "kept": [1000, 3000], "writers": {"1000": ID, ...}}
- *               step    name       profile  value; null: not finite
- *                                                 lower ones are better
- *
- * The run's lineage says which branch a row is of. A row of a step whose branch the lineage does not know yet ends with
- * that branch.
+ * The run's lineage says which branch a row is of. A row of a step whose branch the lineage does not know yet names
+ * that branch itself.
  *
  * Rows are in the order of their steps. If there are too many, the row goes that lies closest between two others of its
  * name and profile, but never the best one of a name. If there are too many names, a name goes that has had no score in
@@ -23,21 +19,24 @@
 #include <stddef.h>
 #include <stdint.h>
 
+#include "proto/util/lineage.h"
 #include "proto/util/score_name.h"
 #include "proto/wire/status.h"
 
-struct json_t;
+struct scores;
 
 enum {
 	SCORE_NAME_COUNT_MAX = 32,
 	SCORE_COUNT_MAX = 512,
 	SCORES_BYTES_MAX = 24576, /* of all rows, as text: a saved state has room for that */
+	SCORE_TEXT_BYTES = 32,    /* of a value as JSON, with its NUL */
 	EVALUATED_COUNT_MAX = 4,  /* versions that stay for being evaluated, whatever their scores are */
 	FORMER_BEST_COUNT_MAX = 3, /* versions that stay because they would be the best again after a resume from an earlier step */
 };
 
 struct score {
-	const char *name, *profile; /* borrowed */
+	const char *name, *profile; /* borrowed; of a row that was read, until the table changes */
+	const char *value_text;     /* of a row that was read: the value as JSON */
 	uint64_t step;
 	uint64_t branch; /* 0: that which the lineage has at the step */
 	double value; /* what is not finite is never the best */
@@ -48,72 +47,81 @@ struct score {
 struct kept_version {
 	uint64_t step;
 	uint64_t writer; /* the id under which the run wrote it; 0: an earlier release did not record that */
-	bool is_best;    /* of some name */
+	bool is_best;    /* of some name; set only in a run's summary (inventory.h), elsewhere see scores_have_best */
 };
 
 /* NULL: no memory. */
-struct json_t *scores_create(void);
-void scores_destroy(struct json_t *scores);
+struct scores *scores_create(void);
+void scores_destroy(struct scores *scores);
 
 /* Whether it has neither a score nor a kept version, as after a rollback to before the first. */
-bool scores_are_empty(const struct json_t *scores);
+bool scores_are_empty(const struct scores *scores);
 
-bool scores_equal(const struct json_t *scores, const struct json_t *others);
+bool scores_equal(const struct scores *scores, const struct scores *others);
 
 /* Whether lower values of a name are better: as somebody has said before, or else as the name says. */
-bool scores_lower(const struct json_t *scores, const char *name);
+bool scores_lower(const struct scores *scores, const char *name);
 
 /* Reads a row by its index. False: there are not so many. */
-bool scores_read(const struct json_t *scores, size_t index, struct score *ret_score);
+bool scores_read(const struct scores *scores, size_t index, struct score *ret_score);
 
 /* The best score of a name. Of equal ones it is one whose version is kept. False: no value of the name is finite. */
-bool scores_best(const struct json_t *scores, const char *name, struct score *ret_best);
+bool scores_best(const struct scores *scores, const char *name, struct score *ret_best);
 
 /* The best score of a name among the versions that are kept. */
-bool scores_best_kept(const struct json_t *scores, const char *name, struct score *ret_best);
+bool scores_best_kept(const struct scores *scores, const char *name, struct score *ret_best);
 
-/* The best score of each name. Returns how many there are. */
-size_t scores_list_best(const struct json_t *scores, struct score ret_best[SCORE_NAME_COUNT_MAX]);
+/* The best score of each name that has one, in the order of scores_list_names. Returns how many there are. */
+size_t scores_list_best(const struct scores *scores, struct score ret_best[SCORE_NAME_COUNT_MAX]);
+
+/* The names, in the order of their first rows. Returns how many there are. */
+size_t scores_list_names(const struct scores *scores, const char *ret_names[SCORE_NAME_COUNT_MAX]);
 
 /* Reads a version that is kept by its index. False: there are not so many. */
-bool scores_read_kept(const struct json_t *scores, size_t index, struct kept_version *ret_version);
+bool scores_read_kept(const struct scores *scores, size_t index, struct kept_version *ret_version);
 
 /* Whether the version of a step is on disk for its scores. */
-bool scores_keep(const struct json_t *scores, uint64_t step);
+bool scores_keep(const struct scores *scores, uint64_t step);
 
 /* Whether a step has the best score of some name, or the best among the versions that are kept. */
-bool scores_have_best(const struct json_t *scores, uint64_t step);
+bool scores_have_best(const struct scores *scores, uint64_t step);
 
 /* Whether a new score is better than those of all versions that are kept. */
-bool scores_want(const struct json_t *scores, const struct score *score);
+bool scores_want(const struct scores *scores, const struct score *score);
 
 /*
  * Takes a score, in the place of another one of the same step, name and profile. *ret_changed: it says something new.
  * STATUS_ELIMIT with a sentence: there are too many names, and all are in use; -ENOMEM. With 0 the sentence says which name had to go,
  * or is empty.
  */
-int scores_put(struct json_t *scores, const struct score *score, bool *ret_changed, struct reason *reason);
+int scores_put(struct scores *scores, const struct score *score, bool *ret_changed, struct reason *reason);
 
 /* Notes that the version of a step is on disk. -ENOMEM. */
-int scores_note_kept(struct json_t *scores, uint64_t step, uint64_t writer);
+int scores_note_kept(struct scores *scores, uint64_t step, uint64_t writer);
 
-/* Records a writer for the kept versions that have none. -ENOMEM. */
-int scores_name_writers(struct json_t *scores, uint64_t writer);
+/* As scores_note_kept, for a version that is still being written. There is at most one. */
+int scores_note_pending(struct scores *scores, uint64_t step, uint64_t writer);
+
+/* The step of the kept version that is not on disk yet, or NO_STEP. It ends when that version is noted or forgotten. */
+uint64_t scores_pending(const struct scores *scores);
+
+/* Records a writer for the kept versions that have none. */
+void scores_name_writers(struct scores *scores, uint64_t writer);
 
 /* Forgets one version that retention_decide lets go. To be called until it returns false. */
-bool scores_drop(struct json_t *scores, struct kept_version *ret_version);
+bool scores_drop(struct scores *scores, struct kept_version *ret_version);
 
 /* Forgets that the version of a step is on disk. Its scores stay. */
-void scores_forget_kept(struct json_t *scores, uint64_t step);
+void scores_forget_kept(struct scores *scores, uint64_t step);
 
 /* Forgets the scores of a step, and its version. False: that was not kept. */
-bool scores_drop_step(struct json_t *scores, uint64_t step, struct kept_version *ret_version);
+bool scores_drop_step(struct scores *scores, uint64_t step, struct kept_version *ret_version);
 
 /*
  * For an average that goes back to a step: removes the scores of later steps, and forgets one later version that is on disk. To be
  * called until it returns false.
  */
-bool scores_drop_behind(struct json_t *scores, uint64_t step, struct kept_version *ret_version);
+bool scores_drop_behind(struct scores *scores, uint64_t step, struct kept_version *ret_version);
 
 /* Adds their branch to the rows after `step`, so that they can be told from those of steps that are computed again. */
-void scores_note_branch(struct json_t *scores, uint64_t step, uint64_t branch);
+void scores_note_branch(struct scores *scores, uint64_t step, uint64_t branch);

@@ -352,7 +352,7 @@ static json_t *tensor_row(bool *whole, const struct model *model, uint32_t t)
 /* Each row becomes text by itself: trees of ten thousand of them would take as much memory as all else. */
 static void tensor_rows_write(bool *whole, const struct model *model, FILE *file)
 {
-	fputs("[", file);
+	fputs(",\"tensors\":[", file);
 	for (uint32_t t = 0; t < model->manifest->tensor_count && *whole; t++) {
 		char *text = report_dump(tensor_row(whole, model, t), *whole);
 
@@ -472,7 +472,6 @@ char *report_show(const struct service *service, const struct model *model, bool
 	report_put(whole, root, "ranks", rank_rows(whole, model));
 	report_put(whole, root, "slots", slot_rows(whole, model));
 	report_put(whole, root, "engines", engine_rows(whole, model));
-	report_put(whole, root, "scores", report_scores(whole, model->name, model->facts.scores));
 	report_put(whole, root, "waits_for", model->described ? json_null() : awaited(model));
 	report_put(whole, root, "left_out", left_out(whole, model));
 	report_put(whole, root, "snapshot_dir", snapshot_dir(service, model));
@@ -486,9 +485,8 @@ char *report_show(const struct service *service, const struct model *model, bool
 	report_put(whole, root, "lineage", report_lineage(&model->facts.lineage));
 	report_put(whole, root, "stride", report_number(model->facts.stride));
 	report_put(whole, root, "policy", json_string(model->facts.coalesces ? "coalesce" : "block"));
-	if (!tensors)
-		return report_dump(root, is_whole);
-	(void)json_object_del(root, "tensors"); /* the number gives way to the rows */
+	if (tensors)
+		(void)json_object_del(root, "tensors"); /* the number gives way to the rows */
 	facts = report_dump(root, is_whole);
 	file = facts ? open_memstream(&text, &text_bytes) : NULL;
 	if (!file) {
@@ -496,8 +494,10 @@ char *report_show(const struct service *service, const struct model *model, bool
 		return NULL;
 	}
 	/* The object goes on where its closing brace stood. */
-	fprintf(file, "%.*s,\"tensors\":", (int)strlen(facts) - 1, facts);
-	tensor_rows_write(whole, model, file);
+	fprintf(file, "%.*s,", (int)strlen(facts) - 1, facts);
+	report_scores_write(whole, model->name, model->facts.scores, file);
+	if (tensors)
+		tensor_rows_write(whole, model, file);
 	fputs("}", file);
 	free(facts);
 	if (fclose(file) == 0 && is_whole)

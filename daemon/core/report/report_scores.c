@@ -3,6 +3,8 @@
  */
 #include "daemon/core/report/report_scores.h"
 
+#include <inttypes.h>
+#include <stdlib.h>
 #include <string.h>
 
 #include "daemon/core/catalog/inventory.h"
@@ -11,58 +13,106 @@
 #include "daemon/core/report/exposition.h"
 #include "daemon/core/state/service_state.h"
 
-static json_t *score_row(const char *model, const struct json_t *scores, const struct score *score)
+/* Writes a score as an object without its closing brace. The name of a profile needs no escapes. */
+static void row_begin(const struct score *score, FILE *file)
+{
+	fprintf(file, "{\"step\":%" PRId64 ",\"profile\":\"%s\",\"value\":%s", (int64_t)score->step, score->profile,
+		score->value_text);
+}
+
+static void string_write(bool *whole, const char *string, FILE *file)
+{
+	json_t *value = json_string(string);
+
+	*whole = *whole && value && json_dumpf(value, file, JSON_ENCODE_ANY | JSON_ENSURE_ASCII) == 0;
+	json_decref(value);
+}
+
+/* As row_begin, and adds the name of the score's version. */
+static void version_begin(bool *whole, const char *model, const struct scores *scores, const struct score *score,
+			  FILE *file)
 {
 	char version[MODEL_NAME_BYTES_MAX + 1];
-	const bool is_kept = scores_keep(scores, score->step) && version_name_write(model, score->step, version);
 
-	return json_pack("{s:o, s:s, s:o, s:o}", "step", report_number(score->step), "profile", score->profile, "value",
-	                 report_real(score->value), "model", is_kept ? json_string(version) : json_null());
+	row_begin(score, file);
+	fputs(",\"model\":", file);
+	if (scores_keep(scores, score->step) && version_name_write(model, score->step, version))
+		string_write(whole, version, file);
+	else
+		fputs("null", file);
 }
 
 /* A worse version never stands in for the best one. If that is not on disk, "fallback" names the best that is. */
-static json_t *best_row(bool *whole, const char *model, const struct json_t *scores, const char *name)
+static void best_object_write(bool *whole, const char *model, const struct scores *scores, const struct score *best,
+			      FILE *file)
 {
-	struct score best, kept;
-	json_t *row;
+	struct score kept;
 
-	if (!scores_best(scores, name, &best))
-		return json_null();
-	row = score_row(model, scores, &best);
-	if (!scores_keep(scores, best.step) && scores_best_kept(scores, name, &kept))
-		report_put(whole, row, "fallback", score_row(model, scores, &kept));
-	return row;
+	version_begin(whole, model, scores, best, file);
+	if (!scores_keep(scores, best->step) && scores_best_kept(scores, best->name, &kept)) {
+		fputs(",\"fallback\":", file);
+		version_begin(whole, model, scores, &kept, file);
+		fputc('}', file);
+	}
+	fputc('}', file);
 }
 
-json_t *report_scores(bool *whole, const char *model, const struct json_t *scores)
+/* `name` is the table's own string, so that its address identifies the metric. */
+static void rows_write(const struct scores *scores, const char *name, FILE *file)
 {
-	json_t *names = json_object();
+	const char *comma = "";
 	struct score at;
 
 	for (size_t i = 0; scores_read(scores, i, &at); i++) {
-		json_t *row = json_object_get(names, at.name);
-
-		if (!row) {
-			report_put(whole, names, at.name, json_object());
-			row = json_object_get(names, at.name);
-			report_put(whole, row, "lower", json_boolean(at.is_lower_better));
-			report_put(whole, row, "best", best_row(whole, model, scores, at.name));
-			report_put(whole, row, "scores", json_array());
-		}
-		report_append(whole, json_object_get(row, "scores"),
-		              json_pack("{s:o, s:s, s:o}", "step", report_number(at.step), "profile", at.profile, "value",
-		                        report_real(at.value)));
+		if (at.name != name)
+			continue;
+		fputs(comma, file);
+		row_begin(&at, file);
+		fputc('}', file);
+		comma = ",";
 	}
-	return names;
 }
 
-char *report_scores_only(const char *model, const struct json_t *scores)
+/* A training step waits for this text, and a tree of jansson's values would take several times as long. */
+void report_scores_write(bool *whole, const char *model, const struct scores *scores, FILE *file)
 {
-	bool whole = true;
-	json_t *root = json_object();
+	const char *names[SCORE_NAME_COUNT_MAX];
+	struct score best[SCORE_NAME_COUNT_MAX];
+	const size_t name_count = scores_list_names(scores, names), best_count = scores_list_best(scores, best);
 
-	report_put(&whole, root, "scores", report_scores(&whole, model, scores));
-	return report_dump(root, whole);
+	fputs("\"scores\":{", file);
+	for (size_t n = 0, b = 0; n < name_count; n++) {
+		fputs(n > 0 ? "," : "", file);
+		string_write(whole, names[n], file);
+		fprintf(file, ":{\"lower\":%s,\"best\":", scores_lower(scores, names[n]) ? "true" : "false");
+		if (b < best_count && best[b].name == names[n])
+			best_object_write(whole, model, scores, &best[b++], file);
+		else
+			fputs("null", file);
+		fputs(",\"scores\":[", file);
+		rows_write(scores, names[n], file);
+		fputs("]}", file);
+	}
+	fputc('}', file);
+	*whole = *whole && !ferror(file);
+}
+
+char *report_scores_only(const char *model, const struct scores *scores)
+{
+	char *text = NULL;
+	size_t bytes;
+	FILE *file = open_memstream(&text, &bytes);
+	bool whole = true;
+
+	if (!file)
+		return NULL;
+	fputc('{', file);
+	report_scores_write(&whole, model, scores, file);
+	whole = fputc('}', file) != EOF && whole;
+	if (fclose(file) == 0 && whole)
+		return text;
+	free(text);
+	return NULL;
 }
 
 static void sample_write(struct exposition *page, const struct model *model, const struct score *score)
@@ -76,7 +126,7 @@ static void sample_write(struct exposition *page, const struct model *model, con
 }
 
 /* Whether no later row, which would be of a later step, has the same name and profile. */
-static bool is_latest(const struct json_t *scores, size_t index, const struct score *score)
+static bool is_latest(const struct scores *scores, size_t index, const struct score *score)
 {
 	struct score later;
 
@@ -97,15 +147,11 @@ static void latest_write(struct exposition *page, const struct model *model)
 
 static void best_write(struct exposition *page, const struct model *model)
 {
-	bool whole = true;
-	json_t *names = report_scores(&whole, model->name, model->facts.scores), *row;
-	const char *name;
-	struct score best;
+	struct score best[SCORE_NAME_COUNT_MAX];
+	const size_t count = scores_list_best(model->facts.scores, best);
 
-	json_object_foreach(names, name, row)
-		if (scores_best(model->facts.scores, name, &best))
-			sample_write(page, model, &best);
-	json_decref(names);
+	for (size_t b = 0; b < count; b++)
+		sample_write(page, model, &best[b]);
 }
 
 void metrics_scores_write(struct exposition *page, const struct service *service)

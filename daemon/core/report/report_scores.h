@@ -3,20 +3,23 @@
  */
 #pragma once
 
+#include <stdio.h>
+
 #include "daemon/core/report/report_json.h"
 
 struct exposition;
 struct model;
+struct scores;
 struct service;
 
 /*
- * Reports scores by their names: whether lower ones are better, all scores, and the best one. Its "model" is the name under
- * which that version is on disk; null: it is not there.
+ * Writes the member "scores". For each name it has whether lower ones are better, all scores, and the best one. Its
+ * "model" is the name under which that version is on disk; null: it is not there.
  */
-json_t *report_scores(bool *whole, const char *model, const struct json_t *scores);
+void report_scores_write(bool *whole, const char *model, const struct scores *scores, FILE *file);
 
 /* {"scores": ...}, for trainers that poll. The caller frees the string; NULL: out of memory. */
-char *report_scores_only(const char *model, const struct json_t *scores);
+char *report_scores_only(const char *model, const struct scores *scores);
 
 /* Writes the latest score of each name and profile, and the best of each name. */
 void metrics_scores_write(struct exposition *page, const struct service *service);

@@ -14,6 +14,7 @@
 #include "daemon/core/model/scores.h"
 #include "daemon/core/store/catalog_scan.h"
 #include "daemon/core/store/checkpoint.h"
+#include "daemon/core/store/job.h"
 #include "daemon/core/store/scored.h"
 #include "proto/util/shell_word.h"
 
@@ -129,7 +130,7 @@ static bool is_durable(const struct call *call)
 
 static int score_take(struct call *call, struct model *model, const struct score *score, bool *ret_is_best)
 {
-	struct json_t *scores = facts_scores(&model->facts);
+	struct scores *scores = facts_scores(&model->facts);
 	struct score best;
 	bool has_changed = false;
 	int code = scores ? scores_put(scores, score, &has_changed, &call->reason) : -ENOMEM;
@@ -146,7 +147,39 @@ static int score_take(struct call *call, struct model *model, const struct score
 	}
 	*ret_is_best = scores_best(scores, score->name, &best) && best.step == score->step &&
 	               strcmp(best.profile, score->profile) == 0;
-	return is_durable(call) ? checkpoint_await_metadata(call, model, !*ret_is_best) : 0;
+	if (!is_durable(call))
+		return 0;
+	if (!call->request->keep)
+		return checkpoint_await_metadata(call, model, !*ret_is_best);
+	checkpoint_in_background(call, model, !*ret_is_best);
+	return 0;
+}
+
+static int scores_remove(struct call *call, struct model *model)
+{
+	struct reply reply = { 0 };
+
+	call->waits = model;
+	if (scores_pending(model->facts.scores) == call->request->step)
+		return CALL_WAIT;
+	(void)scored_drop(call->service, model, call->request->step);
+	saved_state_change(model);
+	if (checkpoint_possible(call->service))
+		checkpoint_in_background(call, model, false);
+	reply_set(&reply, step, call->request->step);
+	call_reply(call, &reply, NULL);
+	return 0;
+}
+
+/* Brings the list of kept versions up to date. A score that is handed over does not wait for a deletion to end. */
+static int catalog_await(struct call *call, struct model *model)
+{
+	if (call->expired)
+		return 0;
+	if (!catalog_knows(call->service, call->now, model->name))
+		return call->request->keep && store_is_moving(call->service, model->name) ? 0 : CALL_WAIT;
+	scored_forget_missing(call->service, model);
+	return 0;
 }
 
 static void unwritten_warn(const struct call *call, const struct model *model, bool is_best, struct reason *ret_warning)
@@ -155,7 +188,7 @@ static void unwritten_warn(const struct call *call, const struct model *model, b
 		return;
 	if (model->checkpoint.failure_count > 0 && (is_best || is_durable(call)))
 		reason_set(ret_warning, 0, "the score is not on disk yet, and the daemon tries again: %s", model->checkpoint.error.text);
-	else if (is_durable(call))
+	else if (is_durable(call) && !call->request->keep)
 		reason_set(ret_warning, 0, "the score is not on disk yet: it is written with the first checkpoint after the next update");
 }
 
@@ -170,10 +203,10 @@ int score_handle(struct call *call)
 	bool is_best = false, is_refused = false;
 	int code = call_model(call, &model);
 
-	if (!code && !call->expired && !catalog_knows(call->service, call->now, model->name))
-		code = CALL_WAIT;
-	if (!code && !call->expired)
-		scored_forget_missing(call->service, model);
+	if (!code)
+		code = catalog_await(call, model);
+	if (!code && !has_score && call->request->present & REQUEST_HAS(keep) && !call->request->keep)
+		return scores_remove(call, model);
 	if (!code)
 		code = version_check(call, model);
 	if (!code && has_score)
@@ -187,6 +220,8 @@ int score_handle(struct call *call)
 	/* After a crash a run without a checkpoint gives its name back to the one before it, and this version would be of no run. */
 	if (!code && !has_score && !model->checkpoint.owns && is_durable(call))
 		code = checkpoint_await_metadata(call, model, false);
+	/* The sender of a score that a kill has lost prefers no score to a best one without its version. */
+	is_refused = is_refused || (call->request->keep && code == STATUS_ENOVERSION);
 	if (code == CALL_WAIT || (code && (!has_score || is_refused)))
 		return code;
 	/* A version that cannot be kept still gets its score. */

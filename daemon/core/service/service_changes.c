@@ -22,6 +22,7 @@
 #include "daemon/core/state/due.h"
 #include "daemon/core/state/shutdown.h"
 #include "daemon/core/store/checkpoint.h"
+#include "daemon/core/store/scored.h"
 #include "daemon/core/store/snapshots.h"
 
 /*
@@ -87,6 +88,7 @@ static void model_process(struct service *service, const struct instant *now, st
 	profiles_complete(service, model);
 	if (model->saved_state.is_stale)
 		saved_state_note(model);
+	scored_sweep(service, now, model);
 	service_update_begin(service, now, model);
 	growth_sweep(service, now, model);
 	snapshots_finish(service, now, model);

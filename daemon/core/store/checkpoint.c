@@ -14,13 +14,13 @@
 #include "daemon/core/model/average_id.h"
 #include "daemon/core/model/memory/saved_state.h"
 #include "daemon/core/model/model.h"
+#include "daemon/core/model/scores.h"
 #include "daemon/core/state/call_state.h"
 #include "daemon/core/state/shutdown.h"
 #include "daemon/core/store/checkpoint_policy.h"
 #include "daemon/core/store/common_steps.h"
 #include "daemon/core/store/room.h"
 #include "daemon/core/store/save.h"
-#include "daemon/core/store/scored.h"
 
 enum { REFUSALS_PER_LINE = 40 };
 
@@ -258,6 +258,12 @@ static void written(struct service *service, const struct instant *now, struct m
 	if (room_retry(service, now, model, job))
 		return;
 	model->checkpoint.writing = NULL;
+	/* Whoever has asked for it still waits, so it is due again when the write that has displaced it ends. */
+	if (job->status == -ECANCELED) {
+		state_set(&model->checkpoint, model->checkpoint.failure_count > 0 ? CHECKPOINT_FAILED : CHECKPOINT_IDLE);
+		save_ended(service, now, model);
+		return;
+	}
 	model->checkpoint.lacked_room = room_was_lacking(job);
 	model->checkpoint.refusal = job->room.refusal;
 	model->checkpoint.failed_revision = job->save.revision;
@@ -310,13 +316,29 @@ static void retention_set(const struct settings *settings, struct model *model, 
 	}
 }
 
+/* Whether another run's version has the place of one of the model's best. Its next checkpoint exchanges them. */
+static bool is_best_displaced(const struct service *service, const struct model *model)
+{
+	const struct inventory *inventory = catalog_inventory(service, model->name);
+	const struct run_identity run = run_identity_of(&model->facts);
+	struct kept_version kept;
+
+	for (size_t k = 0; scores_read_kept(model->facts.scores, k, &kept); k++) {
+		const size_t index = inventory_version(inventory, model->name, &run, &kept);
+
+		if (index != SIZE_MAX && !inventory->items[index]->is_in_place &&
+		    scores_have_best(model->facts.scores, kept.step))
+			return true;
+	}
+	return false;
+}
+
 static void begin(struct service *service, const struct instant *now, struct model *model,
-		  const struct checkpoint_input *input, const struct checkpoint_decision *decision)
+		  const struct checkpoint_input *input, const struct checkpoint_decision *decision, int32_t slot)
 {
 	struct checkpoint *checkpoint = &model->checkpoint;
-	const bool is_former = decision->content == CHECKPOINT_FORMER;
+	const bool is_former = slot != model->versions.current;
 	const enum save_as as = decision->content == CHECKPOINT_MANIFEST ? SAVE_MANIFEST : SAVE_CHECKPOINT;
-	const int32_t slot = is_former ? model_former_slot(model) : model->versions.current;
 	struct store_job *job = save_job_create(service, model, (uint32_t)slot, as);
 
 	checkpoint->was_last = input->phase == TRAINING_FINISHED;
@@ -337,7 +359,7 @@ static void begin(struct service *service, const struct instant *now, struct mod
 		room_reserve(service, model, job);
 	job->save.is_former = job->save.name.version < checkpoint->version;
 	job->save.is_interim = decision->is_interim;
-	job->save.arranges = scored_is_displaced(service, model);
+	job->save.arranges = is_best_displaced(service, model);
 	job->save.answers = last_ticket(checkpoint);
 	job->save.revision = input->revision;
 	job->done = written;
@@ -386,9 +408,34 @@ void checkpoint_settle(struct service *service, const struct instant *now, struc
 	    demand <= CHECKPOINT_FOR_SCORE && !service->stopping && growth_slot_prepare(model))
 		service_mark_changed(service, model);
 	else if (decision.due_ms <= now->monotonic_ms)
-		begin(service, now, model, &input, &decision);
+		begin(service, now, model, &input, &decision,
+		      decision.content == CHECKPOINT_FORMER ? model_former_slot(model) : model->versions.current);
 	else if (decision.content == CHECKPOINT_NOTHING && demand != CHECKPOINT_UNASKED && !checkpoint->writing)
 		answer(checkpoint, last_ticket(checkpoint), 0);
+}
+
+void checkpoint_write_scored(struct service *service, const struct instant *now, struct model *model, uint32_t slot)
+{
+	const struct checkpoint_input input = input_of(service, model);
+	struct checkpoint_decision decision = checkpoint_decide(&model->checkpoint, &input);
+	const struct slot_header *scored = model->versions.slots[slot];
+
+	if (!input.is_sharded || decision.due_ms != 0 || scored->version <= model->checkpoint.version ||
+	    scored->version >= input.former_version ||
+	    lineage_abandons(&model->facts.lineage, scored->version, scored->step))
+		return;
+	decision.content = CHECKPOINT_FORMER;
+	begin(service, now, model, &input, &decision, (int32_t)slot);
+}
+
+bool checkpoint_cancel(struct model *model)
+{
+	struct store_job *job = model->checkpoint.writing;
+
+	if (!job || checkpoint_demand(&model->checkpoint) > CHECKPOINT_FOR_SCORE)
+		return false;
+	atomic_store_explicit(&job->is_cancelled, true, memory_order_relaxed);
+	return true;
 }
 
 /* ---- requests ---------------------------------------------------------------------------------------------------- */
@@ -407,9 +454,11 @@ bool checkpoint_request(struct call *call, struct model *model, uint64_t ticket)
 	return checkpoint->answered >= ticket;
 }
 
-int checkpoint_await_metadata(struct call *call, struct model *model, bool is_interim)
+/* Has the metadata written. Returns false if it is on disk already, or cannot be written now. */
+static bool metadata_ask(struct call *call, struct model *model, bool is_interim)
 {
 	struct checkpoint *checkpoint = &model->checkpoint;
+	const enum checkpoint_purpose purpose = is_interim ? CHECKPOINT_FOR_SCORE : CHECKPOINT_FOR_BEST;
 	const struct job_save *writing = checkpoint->writing ? &checkpoint->writing->save : NULL;
 	const uint64_t revision = model->saved_state.revision;
 	/* A client that waits repeats its request, and one checkpoint is enough for all of them. */
@@ -421,13 +470,28 @@ int checkpoint_await_metadata(struct call *call, struct model *model, bool is_in
 
 	if (checkpoint->revision == revision || is_failing || model_awaits_seed(model) ||
 	    checkpoint_lacks_version(call->service, model))
-		return 0;
-	if (!is_coming) {
-		checkpoint->asked[is_interim ? CHECKPOINT_FOR_SCORE : CHECKPOINT_FOR_BEST] = ++call->service->asks;
+		return false;
+	if (!is_coming || checkpoint_demand(checkpoint) < purpose) {
+		checkpoint->asked[purpose] = ++call->service->asks;
 		checkpoint_settle(call->service, call->now, model);
 	}
+	return true;
+}
+
+int checkpoint_await_metadata(struct call *call, struct model *model, bool is_interim)
+{
+	const struct checkpoint *checkpoint = &model->checkpoint;
+
+	if (!metadata_ask(call, model, is_interim))
+		return 0;
 	call->waits = model;
 	return checkpoint->writing || checkpoint_demand(checkpoint) != CHECKPOINT_UNASKED ? CALL_WAIT : 0;
+}
+
+void checkpoint_in_background(struct call *call, struct model *model, bool is_interim)
+{
+	if (metadata_ask(call, model, is_interim))
+		model->checkpoint.background_ticket = last_ticket(&model->checkpoint);
 }
 
 static bool has_newest(const struct model *model)

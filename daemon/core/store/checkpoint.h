@@ -48,6 +48,18 @@ bool checkpoint_request(struct call *call, struct model *model, uint64_t ticket)
  */
 int checkpoint_await_metadata(struct call *call, struct model *model, bool is_interim);
 
+/* As checkpoint_await_metadata, but the request does not wait. */
+void checkpoint_in_background(struct call *call, struct model *model, bool is_interim);
+
+/*
+ * Called when a scored version has been written in the background. The daemons of a sharded model are at different
+ * steps by then, so each begins its checkpoint with that version, and they have a step in common.
+ */
+void checkpoint_write_scored(struct service *service, const struct instant *now, struct model *model, uint32_t slot);
+
+/* Has the checkpoint under way given up soon, unless it lists a best score or was requested. Returns whether it is. */
+bool checkpoint_cancel(struct model *model);
+
 /* No more checkpoints begin, because the model's files are being deleted. */
 void checkpoint_cease(struct model *model);
 

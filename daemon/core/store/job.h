@@ -290,6 +290,7 @@ struct store_job {
 		struct job_delete deletion;
 	};
 
+	_Atomic bool is_cancelled;    /* set by the loop thread; a write then ends early, with -ECANCELED */
 	_Atomic uint64_t moved_bytes; /* read or written so far; any thread may read it */
 	int status; /* with 0 the message is a warning */
 	struct reason reason;

@@ -29,7 +29,7 @@ static void version_detach(struct generation *manifest, const char *name)
 /* A copy is a run of its own, which shares only the best versions with the original. */
 static void copy_detach(struct generation *manifest, uint64_t id)
 {
-	(void)scores_name_writers(manifest->facts.scores, manifest->facts.average_id);
+	scores_name_writers(manifest->facts.scores, manifest->facts.average_id);
 	manifest->facts.average_id = id;
 	manifest->facts.origin = manifest->facts.parent = manifest->facts.fork_step = manifest->facts.trained_as = 0;
 }

@@ -11,6 +11,7 @@
 #include "daemon/core/catalog/load_note.h"
 #include "daemon/core/catalog/steps.h"
 #include "daemon/core/state/call_state.h"
+#include "daemon/core/store/checkpoint.h"
 #include "daemon/core/store/cleanup.h"
 #include "daemon/core/store/save.h"
 
@@ -46,6 +47,14 @@ static const struct run_summary *kept_find(const struct service *service, const 
 	const struct stored_directory *kept = steps_kept(service, model, step);
 
 	return kept ? &kept->summary : NULL;
+}
+
+/* The run's version of a step, also if a daemon was killed between that write and the checkpoint that lists it. */
+static const struct run_summary *unlisted_find(const struct service *service, const struct model *model, uint64_t step)
+{
+	const struct stored_directory *version = steps_version(service, model->name, step);
+
+	return version ? &version->summary : NULL;
 }
 
 uint64_t scored_branch(const struct model *model, const struct request *request)
@@ -117,13 +126,20 @@ bool scored_is_repeated(const struct service *service, const struct model *model
 	return is_named && !(request->present & REQUEST_HAS(version) && facts_are_back_at(&model->facts, request->version));
 }
 
-void scored_forget(struct service *service, struct model *model, uint64_t step)
+bool scored_drop(struct service *service, struct model *model, uint64_t step)
 {
 	struct kept_version version;
+	const bool is_kept = scores_drop_step(model->facts.scores, step, &version);
 
-	if (!scores_drop_step(model->facts.scores, step, &version))
+	if (is_kept)
+		cleanup_drop_version(service, model, &version);
+	return is_kept;
+}
+
+void scored_forget(struct service *service, struct model *model, uint64_t step)
+{
+	if (!scored_drop(service, model, step))
 		return;
-	cleanup_drop_version(service, model, &version);
 	saved_state_change(model);
 	service_event(service, EVENT_NOTICE, model->name, 0,
 	              "%s: step %" PRIu64 " was repeated after a resume or rollback: its new version and scores "
@@ -151,34 +167,23 @@ void scored_forget_missing(const struct service *service, struct model *model)
 	if (!inventory_in_place(inventory, model->name))
 		return;
 	for (size_t k = 0; scores_read_kept(model->facts.scores, k, &kept);) {
-		if (kept_find(service, model, kept.step) || has_unreadable(inventory, model->name, kept.step))
+		if (kept_find(service, model, kept.step) || has_unreadable(inventory, model->name, kept.step) ||
+		    kept.step == scores_pending(model->facts.scores))
 			k++;
 		else
 			scores_forget_kept(model->facts.scores, kept.step);
 	}
 }
 
-bool scored_is_displaced(const struct service *service, const struct model *model)
-{
-	const struct inventory *inventory = catalog_inventory(service, model->name);
-	const struct run_identity run = run_identity_of(&model->facts);
-	struct kept_version kept;
-
-	for (size_t k = 0; scores_read_kept(model->facts.scores, k, &kept); k++) {
-		const size_t index = kept.is_best ? inventory_version(inventory, model->name, &run, &kept) : SIZE_MAX;
-
-		if (index != SIZE_MAX && !inventory->items[index]->is_in_place)
-			return true;
-	}
-	return false;
-}
-
 static void written(struct service *service, const struct instant *now, struct model *model, struct store_job *job)
 {
-	struct json_t *scores = facts_scores(&model->facts);
+	struct scores *scores = facts_scores(&model->facts);
 	const uint64_t step = job->save.name.step;
+	const bool was_pending = step == scores_pending(scores);
 
 	model->scored.writing = NULL;
+	if (was_pending)
+		scores_forget_kept(scores, step);
 	if (job->status == 0) {
 		service->counters.checkpoints_written++;
 		load_note_forget(service, job->name);
@@ -194,23 +199,93 @@ static void written(struct service *service, const struct instant *now, struct m
 		              "%s: the scored version of step %" PRIu64 " could not be saved: %s",
 		              model->name, step, store_job_message(job));
 	}
+	if (was_pending) {
+		scored_settle(service, now, model);
+		saved_state_change(model);
+		checkpoint_write_scored(service, now, model, (uint32_t)job->slot);
+	}
 	save_ended(service, now, model);
+}
+
+static struct store_job *write_prepare(struct service *service, struct model *model, uint32_t slot)
+{
+	struct store_job *job = save_job_create(service, model, slot, SAVE_VERSION);
+
+	if (job) {
+		job->done = written;
+		model->scored.writing = job;
+	}
+	return job;
+}
+
+/* Submits a write that nobody waits for. The disk does one thing at a time, so it may be queued behind another. */
+static int write_in_background(struct service *service, const struct instant *now, struct model *model, uint32_t slot)
+{
+	const uint64_t step = model->versions.slots[slot]->step;
+	struct store_job *job = NULL;
+
+	if (scores_note_pending(facts_scores(&model->facts), step, model->facts.average_id) == 0)
+		job = write_prepare(service, model, slot);
+	if (!job) {
+		scores_forget_kept(model->facts.scores, step);
+		return -ENOMEM;
+	}
+	store_submit(service, now, job);
+	saved_state_change(model);
+	if (growth_slot_prepare(model))
+		service_mark_changed(service, model);
+	return 0;
+}
+
+/* Updates need two slots. So a second write may be queued only if it pins the same slot, or if the first gives up. */
+static bool background_admit(struct model *model, uint32_t slot)
+{
+	if (on_disk_can_write(model, slot))
+		return true;
+	if (model->scored.writing || on_disk_fills(model) || slot == model->slot_count)
+		return false;
+	return versions_pinned(&model->versions, slot) || checkpoint_cancel(model);
 }
 
 static int write_begin(struct call *call, struct model *model, uint32_t slot)
 {
+	const bool is_repeated = scored_is_repeated(call->service, model, call->request);
+	/* The write of a repeated step ends by dropping that step's scores, so the new ones must come after it. */
+	const bool is_background = call->request->keep && !is_repeated;
 	struct store_job *job;
 
+	if (is_background && call->request->step == scores_pending(model->facts.scores))
+		return 0;
+	if (is_background && background_admit(model, slot))
+		return write_in_background(call->service, call->now, model, slot);
 	call->waits = model;
 	if (!on_disk_can_write(model, slot))
 		return CALL_WAIT;
-	job = save_job_create(call->service, model, slot, SAVE_VERSION);
+	job = write_prepare(call->service, model, slot);
 	if (!job)
 		return -ENOMEM;
-	job->save.is_repeated = scored_is_repeated(call->service, model, call->request);
-	job->done = written;
-	model->scored.writing = job;
+	job->save.is_repeated = is_repeated;
 	return store_submit_for(call, job);
+}
+
+void scored_sweep(struct service *service, const struct instant *now, struct model *model)
+{
+	const uint64_t step = scores_pending(model->facts.scores);
+	int32_t slot;
+
+	if (step == NO_STEP || model->scored.writing || !model_is_available(model))
+		return;
+	slot = model_slot_of(model, step);
+	if (slot >= 0 && checkpoint_possible(service) && write_in_background(service, now, model, (uint32_t)slot) == 0) {
+		checkpoint_hasten(service, model);
+		return;
+	}
+	(void)scored_drop(service, model, step);
+	saved_state_change(model);
+	service_event(service, EVENT_WARNING, model->name, 0,
+		      "%s: deleting the scores of step %" PRIu64 ": the previous daemon died before it had written "
+		      "that version",
+		      model->name, step);
 }
 
 int scored_write(struct call *call, struct model *model)
@@ -238,6 +313,8 @@ int scored_write(struct call *call, struct model *model)
 	if (is_kept && (!is_in_memory || (stored && stored->published_us == model->versions.slots[slot]->published_us)))
 		return 0;
 	stored = named_find(call->service, model, call->request);
+	if (!stored && !is_in_memory && call->request->keep)
+		stored = unlisted_find(call->service, model, step);
 	if (stored)
 		return is_kept ? 0 : scores_note_kept(facts_scores(&model->facts), step, stored->run.id);
 	if (steps_is_trained(call->service, name))
@@ -269,7 +346,7 @@ void scored_settle(struct service *service, const struct instant *now, struct mo
 {
 	struct kept_version version;
 
-	while (scores_drop(model->facts.scores, &version))
+	while (scores_pending(model->facts.scores) == NO_STEP && scores_drop(model->facts.scores, &version))
 		cleanup_drop_version(service, model, &version);
 	cleanup_versions(service, now, model);
 }
@@ -304,14 +381,12 @@ void scored_follow(struct service *service, const struct instant *now, struct mo
 {
 	/* A load that may still be undone costs no evaluator its version. The first update comes here again. */
 	bool has_dropped = !catalog_undo_note(service, model->name) && unscored_drop(service, model, step);
-	struct kept_version version;
 	struct score at;
 
 	for (size_t i = 0; scores_read(model->facts.scores, i, &at); i++) {
 		if (at.branch == 0 || (at.step <= step && lineage_may_have(&model->facts.lineage, at.branch, at.step)))
 			continue;
-		if (scores_drop_step(model->facts.scores, at.step, &version))
-			cleanup_drop_version(service, model, &version);
+		(void)scored_drop(service, model, at.step);
 		service_event(service, EVENT_NOTICE, model->name, 0,
 			      "%s: deleting the scores of step %" PRIu64 ": that step was lost in a crash, and "
 			      "training repeats it",

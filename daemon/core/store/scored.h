@@ -4,6 +4,10 @@
  *
  *     asked for -> written (its slot is pinned) -> kept -> dropped -> deleted, once no manifest needs it (store/cleanup.h)
  *
+ * A score that is handed over (`keep` in its request) does not wait for the write. Its version is pending: listed as
+ * kept at once, and read from its slot meanwhile. No version is dropped and no checkpoint begins until the write ends,
+ * so that no manifest lists a version that is not on disk.
+ *
  * Loop thread only.
  */
 #pragma once
@@ -23,6 +27,9 @@ struct service;
  */
 int scored_write(struct call *call, struct model *model);
 
+/* Writes the version that was pending when the previous daemon died, or drops its scores. Must precede any update. */
+void scored_sweep(struct service *service, const struct instant *now, struct model *model);
+
 /* Whether the very version that a request names is on disk. An earlier daemon may have died before it could note that. */
 bool scored_is_there(const struct service *service, const struct model *model, const struct request *request);
 
@@ -39,7 +46,10 @@ int scored_branch_check(struct call *call, const struct model *model);
 /* Whether the version that is kept for a request's step is of an earlier pass over that step (rewind=continue). */
 bool scored_is_repeated(const struct service *service, const struct model *model, const struct request *request);
 
-/* Drops the version that is kept for a step, and its scores. */
+/* Drops the scores of a step, and the version that is kept for them. Returns whether there was such a version. */
+bool scored_drop(struct service *service, struct model *model, uint64_t step);
+
+/* As scored_drop, for a step that training has repeated. */
 void scored_forget(struct service *service, struct model *model, uint64_t step);
 
 /*
@@ -47,9 +57,6 @@ void scored_forget(struct service *service, struct model *model, uint64_t step);
  * version may have their name by now. The catalog must be up to date.
  */
 void scored_forget_missing(const struct service *service, struct model *model);
-
-/* Whether another run's version has the place of one of the model's best. Its next checkpoint exchanges them. */
-bool scored_is_displaced(const struct service *service, const struct model *model);
 
 /* Drops the versions that a model need not keep any longer. */
 void scored_settle(struct service *service, const struct instant *now, struct model *model);

@@ -13,6 +13,7 @@
 #include "daemon/core/common/retention.h"
 #include "daemon/core/model/memory/saved_state.h"
 #include "daemon/core/model/model.h"
+#include "daemon/core/model/scores.h"
 #include "daemon/core/state/service_state.h"
 #include "daemon/core/store/job.h"
 
@@ -147,6 +148,13 @@ static void waiting_clear(struct model *model)
 	*waiting = (struct snapshots_waiting){ 0 };
 }
 
+/* Scores that are written in the background must not cost a snapshot, so the training rather waits for them. */
+static bool is_writing_scores(const struct model *model)
+{
+	return scores_pending(model->facts.scores) != NO_STEP ||
+	       model->checkpoint.answered < model->checkpoint.background_ticket;
+}
+
 /* Lets the newest version wait for the disk, in place of an older one that waits already. */
 static void waiting_set(struct service *service, struct model *model, uint32_t profiles)
 {
@@ -158,7 +166,7 @@ static void waiting_set(struct service *service, struct model *model, uint32_t p
 	waiting->version = versions_newest(&model->versions)->version;
 	waiting->slot = (uint32_t)model->versions.current;
 	waiting->profiles = profiles;
-	waiting->pinned = model->versions.slot_count >= SLOT_COUNT_WAITING &&
+	waiting->pinned = (model->versions.slot_count >= SLOT_COUNT_WAITING || is_writing_scores(model)) &&
 	                  versions_pin(&model->versions, waiting->slot) == 0;
 	begun_note(model, profiles, versions_newest(&model->versions)->step);
 }

@@ -80,6 +80,7 @@ static void job_run(void *context, struct work *work)
 	struct reason hint;
 
 	place.moved_bytes = &job->moved_bytes;
+	place.is_cancelled = &job->is_cancelled;
 	reason_set(&hint, 0, "; free some disk space in %.200s, or choose another directory with %s", place.state_dir,
 		   place.runtime_dir ? "EMAD_STATE_DIR" : "state-dir= (EMAD_STATE_DIR for a per-user daemon)");
 	place.space_hint = hint.text;

@@ -49,6 +49,7 @@ struct files_pace;
 struct files_place {
 	const char *state_dir;
 	const struct files_calls *calls;
+	const atomic_bool *is_cancelled; /* the job's; may be NULL */
 	const atomic_bool *abandons; /* the thread must give up the file under way */
 	const char *space_hint;      /* what to do when the disk is full: "; make room" */
 	_Atomic uint64_t *moved_bytes; /* of the job: grows as bytes are read and written; NULL: nobody wants to know */

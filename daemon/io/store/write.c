@@ -97,6 +97,8 @@ static int chunk_write(struct writer *writer, struct reason *reason)
 	if (atomic_load_explicit(place->abandons, memory_order_relaxed))
 		return reason_set(reason, STATUS_ESHUTDOWN, "the daemon stopped while '%s' was being written",
 		                  content->name);
+	if (place->is_cancelled && atomic_load_explicit(place->is_cancelled, memory_order_relaxed))
+		return reason_set(reason, -ECANCELED, "the write of '%s' was cancelled", content->name);
 	sum_up(writer, writer->done + bytes);
 	count = place->calls->write(writer->fd, content->bytes + writer->done, bytes);
 	if (count < 0 && errno == EINTR)

@@ -8,7 +8,7 @@
 
 #include "tests/run_suite.h"
 
-static struct json_t *scores;
+static struct scores *scores;
 
 static void setup(void)
 {
@@ -132,7 +132,7 @@ START_TEST(a_few_former_best_versions_stay_for_a_resume)
 	}
 	while (scores_drop_behind(scores, 50, &version))
 		;
-	ck_assert(scores_read_kept(scores, 0, &version) && version.step == 10 && version.is_best);
+	ck_assert(scores_read_kept(scores, 0, &version) && version.step == 10 && scores_have_best(scores, 10));
 }
 END_TEST
 

@@ -537,6 +537,8 @@ PROTOTYPES = {
     "emad_runs_json": (c_int, [c_void_p, c_char_p, c_int, POINTER(c_void_p)]),
     "emad_score": (c_int, [c_void_p, c_char_p, POINTER(CScore), c_int, POINTER(CScored)]),
     "emad_score_keep": (c_int, [c_void_p, c_char_p, POINTER(CScore), c_int, POINTER(CScored), c_char_p, c_size_t]),
+    "emad_score_begin": (c_int, [c_void_p, c_char_p, POINTER(CScore), c_int, POINTER(CScored)]),
+    "emad_score_remove": (c_int, [c_void_p, c_char_p, c_uint64, c_int]),
     "emad_scores_json": (c_int, [c_void_p, c_char_p, c_int, POINTER(c_void_p)]),
     "emad_rollback": (c_int, [c_void_p, c_char_p, c_uint64, c_uint, c_int, POINTER(CRolledBack)]),
     "emad_rollback_run": (c_int, [c_void_p, c_char_p, c_char_p, c_int, POINTER(CRolledBack)]),

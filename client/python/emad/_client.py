@@ -8,7 +8,7 @@ from ctypes import byref, c_char_p, c_uint64, c_void_p
 from typing import Any, Callable, Dict, Iterable, Iterator, List, Mapping, NamedTuple, Optional, Sequence, Tuple, Union
 
 from . import _library, _scores, _tune, _watch
-from ._calls import older_daemons as _older_daemons, runs as _runs, shared_home as _shared_home
+from ._calls import older_daemons as _older_daemons, runs as _runs, shared_home as _shared_home, unwritten as _unwritten
 from ._base.abi import (
     EMAD_ROLLBACK_ASIDE,
     EMAD_ROLLBACK_BEFORE_CHANGE,
@@ -142,6 +142,7 @@ class Client(Connection):
             return None
         stored = Client(url, self._link.timeout)
         self._link.remember(stored)
+        _unwritten.wait(stored, model)
         return stored
 
     def trainer(
@@ -307,6 +308,8 @@ class Client(Connection):
         """
         tensors = tensors if tensors is None or isinstance(tensors, str) else list(tensors)
         arguments = model, profile, min_step, timeout, dtype, tensors, step, module, group, part, best, run
+        if not part and (step is not None or "@" in str(model)):
+            _unwritten.wait(self, model)
         is_by_name = not (self.url or part) and run is None
         if not is_by_name or group is not None:  # The ranks of a group each call view() again.
             return self._daemon_view(*arguments)
@@ -662,6 +665,7 @@ class Client(Connection):
         Raises:
             NoModelError: There is no such model.
         """
+        _unwritten.wait(self, model)
         if self.nodes:
             with self._joined() as joined:
                 return joined.scores(model, timeout)

@@ -61,16 +61,43 @@ def by_name(scores: Any, named: Mapping[str, Any]) -> dict[str, Any]:
     return dict(named)
 
 
-def give(versions: Sequence[Version], scores: Mapping[str, Any], lower: Lower) -> None:
-    """Sends scores to each daemon that has the version. A rejected score causes only a warning, not an error."""
+def give(
+    versions: Sequence[Version], scores: Mapping[str, Any], lower: Lower, waits: bool = True
+) -> dict[str, bool | None]:
+    """Sends scores to each daemon that has the version. A rejected score causes only a warning, not an error.
+
+    Unless `waits`, the daemons write them afterwards. Returns whether lower is better for each metric that was taken.
+    """
     values = as_floats(scores)
     if not values:
-        return
+        return {}
     said = {name: lower.get(name) if isinstance(lower, Mapping) else lower for name in values}
-    guessed = _unknown(versions[0], [name for name in values if said[name] is None])
+    known = _known(versions[0]) if None in said.values() else {}
+    guessed = [name for name in values if said[name] is None and known is not None and name not in known]
     said.update((name, guess_lower(name)) for name in guessed)
-    kept = [_send(version, values, said) for version in versions]
+    kept = [_send(version, values, said, waits) for version in versions]
     announce([name for name in guessed if name in kept[0]], "lower={NAME: True or False}")
+    remembered = {name: metric["lower"] for name, metric in (known or {}).items()}
+    return {name: remembered.get(name) if said[name] is None else said[name] for name in values if name in kept[0]}
+
+
+def give_again(
+    version: Version, values: Mapping[str, float], lower: Mapping[str, bool | None]
+) -> dict[str, bool | None] | None:
+    """Like give() without waiting, for scores that a daemon has lost. Returns None if it cannot keep their version."""
+    try:
+        kept = _send(version, values, lower, waits=False, refusals=())
+    except NoVersionError:
+        return None
+    return {name: lower[name] for name in values if name in kept}
+
+
+def remove(version: Version) -> None:
+    """Removes all scores of a step, and the version that is kept for them."""
+    library, model = _library.load(), _library.text(version.model, "model")
+    timeout = _library.milliseconds(max(version.client.timeout, RESTART_SECONDS))
+    with contextlib.suppress(NoVersionError):
+        _library.check(library.emad_score_remove(link_of(version.client).pointer(), model, version.named.step, timeout))
 
 
 def guess(name: str) -> int:
@@ -107,6 +134,11 @@ def read(client: Connection, model: str, timeout: float | None = None) -> dict[s
         .json(_library.load().emad_scores_json, (_library.text(model, "model"),), timeout)
         .get("scores", {})
     )
+
+
+def read_patiently(client: Connection, model: str) -> dict[str, Any]:
+    """Like read(), but waits for a daemon that is restarting."""
+    return _retried(lambda: read(client, model, max(client.timeout, RESTART_SECONDS)))
 
 
 class Kept(NamedTuple):
@@ -170,21 +202,25 @@ def as_floats(scores: Mapping[str, Any]) -> dict[str, float]:
     return values
 
 
-def _unknown(version: Version, names: list[str]) -> list[str]:
-    """Returns the metrics that are new to the run. For these, the daemon does not know yet whether lower is better."""
+def _known(version: Version) -> dict[str, Any] | None:
+    """Returns the run's scores. For other metrics, the daemon does not know yet whether lower is better."""
     try:
-        known = (
-            _retried(lambda: read(version.client, version.model, max(version.client.timeout, RESTART_SECONDS)))
-            if names
-            else {}
-        )
+        return read_patiently(version.client, version.model)
     except NoModelError:
-        return []  # _send() reports the missing model
-    return [name for name in names if name not in known]
+        return None  # _send() reports the missing model
 
 
-def _send(version: Version, values: Mapping[str, float], lower: Mapping[str, bool | None]) -> set[str]:
-    """Sends scores to one daemon, and returns the names of the metrics that it has stored."""
+def _send(
+    version: Version,
+    values: Mapping[str, float],
+    lower: Mapping[str, bool | None],
+    waits: bool,
+    refusals: tuple[type[Exception], ...] = (NoVersionError, NoModelError),
+) -> set[str]:
+    """Sends scores to one daemon, and returns the names of the metrics that it has stored.
+
+    `refusals` are the errors about the version that become a warning.
+    """
     kept: set[str] = set()
     repeated: dict[str, Any] | None = None
     is_best = False
@@ -193,8 +229,8 @@ def _send(version: Version, values: Mapping[str, float], lower: Mapping[str, boo
         order = EMAD_SCORE_BY_NAME if lower[name] is None else EMAD_SCORE_LOWER if lower[name] else EMAD_SCORE_HIGHER
         members = {"name": _library.text(name, "a score's name"), "value": value, "order": order}
         try:
-            found = _ask(version, is_followed=1, **members)
-        except (NoVersionError, NoModelError) as error:
+            found = _ask(version, waits=waits, is_followed=1, **members)
+        except refusals as error:
             warn(f"{name}={value:g} is not kept: {error}", MetricWarning)
             return kept
         except InvalidNameError as error:
@@ -211,8 +247,8 @@ def _send(version: Version, values: Mapping[str, float], lower: Mapping[str, boo
     if repeated:
         with contextlib.suppress(NoVersionError, NoModelError):  # training was rolled back between the two requests
             # The requests above set is_followed, so they did not wait for the disk. Repeat one without that flag, which
-            # returns once all the scores are written.
-            warning = _ask(version, **repeated).warning
+            # has all the scores written.
+            warning = _ask(version, waits=waits, **repeated).warning
             if warning:
                 state = "the best so far" if is_best else "recorded"
                 warn(
@@ -225,7 +261,7 @@ def _send(version: Version, values: Mapping[str, float], lower: Mapping[str, boo
     return kept
 
 
-def _ask(version: Version, kept_as: Any = None, **members: Any) -> CScored:
+def _ask(version: Version, kept_as: Any = None, waits: bool = True, **members: Any) -> CScored:
     client = version.client
     score = CScore.from_buffer_copy(version.named)
     score.profile = None if version.profile is None else _library.text(version.profile, "profile")
@@ -235,9 +271,10 @@ def _ask(version: Version, kept_as: Any = None, **members: Any) -> CScored:
     model = _library.text(version.model, "model")
 
     def asking(slice_ms: int) -> int:
-        results = byref(found), kept_as, len(kept_as or b"")
-        code: int = _library.load().emad_score_keep(link_of(client).pointer(), model, byref(score), slice_ms, *results)
-        return code
+        library, arguments = _library.load(), (link_of(client).pointer(), model, byref(score), slice_ms, byref(found))
+        if waits:
+            return int(library.emad_score_keep(*arguments, kept_as, len(kept_as or b"")))
+        return int(library.emad_score_begin(*arguments))
 
     def waiting() -> None:
         deadline = Deadline(

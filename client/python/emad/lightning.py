@@ -280,7 +280,7 @@ class EMACallback(*_CALLBACKS):  # type: ignore[misc]  # mypy does not see Light
             }
             scores, lower = self._choice.choose(scores, monitored)
             self._choice.check()
-            self.ema.score(scores, lower=lower)
+            self.ema.score(scores, lower=lower, wait=False)
         self._is_scored = True
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
@@ -414,6 +414,7 @@ class EMACallback(*_CALLBACKS):  # type: ignore[misc]  # mypy does not see Light
         model = trainer.strategy.model
         with training_goes_on("the module keeps the weights of the last step instead of getting the EMA"):
             ema = self._following(trainer)
+            ema.restore_scores()
             self._final = FinalWeights(ema, model, keeps_raw=ema.is_sharded or trainer.local_rank == 0)
             with self._validation.keeping_own_buffers(model):
                 ema.copy_to(model)

@@ -263,7 +263,7 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # mypy does not see t
             monitored = {args.metric_for_best_model: not args.greater_is_better} if args.metric_for_best_model else {}
             numbers = {name: value for name, value in metrics.items() if isinstance(value, (int, float))}
             scores, lower = self._choice.choose(numbers, monitored)
-            self.ema.score(scores, lower=lower)
+            self.ema.score(scores, lower=lower, wait=False)
 
     def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         folder = Path(args.output_dir, f"checkpoint-{state.global_step}")
@@ -298,6 +298,7 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # mypy does not see t
         if hasattr(trainer, "_save_checkpoint"):
             self._hooks.enter_context(surrounding(trainer, "_save_checkpoint", self._raw_weights))
         try:
+            self.ema.restore_scores()
             self._load_final()
             yield
         finally:

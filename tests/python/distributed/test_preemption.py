@@ -69,7 +69,24 @@ def draw_life(seed):
         following, first = next_hosts(draw, hosts), saves[-1]
         # A single host that is replaced takes the run's only disk along, which is the case "empty".
         hosts = hosts if disks == "local" and len(hosts) == len(following) == 1 else following
+    # Only a state with a header can bring scores back, and a job that finds no directory has lost the earlier ones.
+    if options["posthoc"] and disks != "empty":
+        draw_hand_overs(draw, launches)
     return disks, launches
+
+
+def draw_hand_overs(draw, launches):
+    """Some launches do not wait for their scores. Some are killed while they write the one that the next resumes."""
+    for launch, following in zip(launches, [*launches[1:], None]):
+        if not launch.is_killed:
+            launch.hands_over = list(launch.scores) if draw.random() < 0.5 else ()
+        elif following.first > launch.first and draw.random() < 0.7:
+            launch.last = step = following.first
+            launch.scores = {at: loss for at, loss in launch.scores.items() if at < step}
+            launch.scores[step] = draw.random() / draw.choice([1, 10])
+            launch.written.pop(step, None)
+            nodes = range(len(launch.hosts))
+            launch.hands_over, launch.stalled = [step], draw.choice([nodes, [draw.choice(nodes)]])
 
 
 def uninterrupted(launches):
@@ -102,6 +119,7 @@ def play(directory, disks, launches):
     cluster, reference = Cluster(directory / "job", disks), Cluster(directory / "reference", "home")
     for launch in launches:
         print(launch.hosts, launch.first, launch.last, launch.scores, launch.written, "killed" * launch.is_killed)
+        print(f"    hands over {launch.hands_over}, stalls {launch.stalled}")
         reports = cluster.launch(launch)
         print(*(f"    {rank}: {line}\n" for rank, one in enumerate(reports) for line in one["logged"]), sep="", end="")
         assert [one["warned"] for one in reports] == [[]] * len(reports)
@@ -211,6 +229,40 @@ def test_a_kill_between_the_two_checkpoints_that_a_score_writes(tmp_path, first,
         shutil.rmtree(newest)
     cluster.launch(Launch("ab", first, 24, scores={24: 2}, data=OTHER_DATA, options=options))
     assert scores_of(cluster) == scores
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("options", [POSTHOC, {}], ids=["header", "no header"])
+@pytest.mark.parametrize("disks", ["home", "local"])
+def test_one_node_is_killed_while_it_writes_the_best_version(tmp_path, disks, options):
+    killed = Launch("ab", 0, 16, saves=[16], scores={8: 2, 16: 1}, hands_over=[16], stalled=[1], is_killed=True)
+    killed.before_close = requeued_rank.wait_on_node_0
+    play(tmp_path, disks, [replace(one, options=options) for one in (killed, Launch("ab", 16, 24))])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("disks", ["home", "local"])
+def test_a_best_version_that_one_node_has_lost_is_no_best_on_the_others(tmp_path, disks):
+    cluster, options = Cluster(tmp_path, disks), {"posthoc": 100}
+    killed = Launch("ab", 0, 16, saves=[16], scores={8: 3, 12: 1, 16: 2}, options=options, is_killed=True)
+    killed.hands_over, killed.stalled, killed.before_close = [12, 16], [1], requeued_rank.wait_on_node_0
+    cluster.launch(killed)
+    reports = cluster.launch(Launch("ab", 16, 24, options=options))
+    assert [len(one["warned"]) for one in reports] == [1, 0]
+    assert scores_of(cluster) == {8: 3, 16: 2}
+    assert cluster.read("export", "--best", "loss", "-o", tmp_path / "out.safetensors")[0]["step"] == 16
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("parallelism", ["fsdp", "ddp"])
+def test_each_node_reads_the_best_version_straight_after_handing_it_over(tmp_path, parallelism):
+    cluster = Cluster(tmp_path, "home")
+    (tmp_path / ".config/emad").mkdir(parents=True)
+    (tmp_path / ".config/emad/emad.conf").write_text("[checkpoint]\ncheckpoint-bandwidth=20K\n")
+    launch = Launch("ab", 0, 8, parallelism, scores={4: 2, 8: 1}, hands_over=[4, 8])
+    reports = cluster.launch(replace(launch, before_close=requeued_rank.read_best))
+    assert [(one["result"], one["warned"]) for one in reports] == [((8, [4, 8]), [])] * 2
+    assert len(list(cluster.state.glob("**/checkpoints/*@8"))) == (1 if parallelism == "ddp" else 2)
 
 
 STAGGERED = Launch("ab", 0, 40, saves=[8, 40], scores={8: 1}, written={24: [0], 40: [1]}, is_killed=True)

@@ -27,6 +27,7 @@ from conftest import (
     TESTS,
     WAIT_SECONDS,
     DaemonProcess,
+    chance,
     wait_gone,
 )
 from warm_python import warm_python
@@ -212,6 +213,35 @@ def test_a_version_that_one_release_has_served_is_scored_at_the_other(trees, dae
         history = client.history("net")
         assert sorted(row["step"] for row in history["snapshots"]) == [2, 4]
         assert [(row["kind"], row["step"]) for row in history["archived"]] == [("abandoned", 5)]
+
+
+SCORING = """
+import json, random, sys, warnings
+import emad.torch, torch
+
+warnings.simplefilter("ignore")
+draw, model, client = random.Random(sys.argv[1]), torch.nn.Linear(1, 1), emad.Client()
+names = [f'{"val/" * draw.randrange(6)}"{k}' for k in range(draw.choice([3, 8]))]
+with emad.torch.ModelEMA(model, name="net") as ema:
+    for epoch in range(1, 25):
+        for _ in range(draw.randrange(1, 4)):
+            ema.update(model)
+        values = (draw.choice([1 / epoch + draw.gauss(0, 0.1)] * 8 + [0.5, float("nan")]) for _ in names)
+        ema.score(dict(zip(names, values)), lower={name: name[-1] != "1" for name in names}, **json.loads(sys.argv[2]))
+print(json.dumps([client.scores("net"), sorted(row["step"] for row in client.history("net")["scored"])]))
+"""
+
+
+def test_both_releases_keep_the_same_scores_and_versions_of_a_random_history(trees, daemon_of, tmp_path):
+    seed, found = str(chance().random()), []
+    for client, server in ("released", "released"), ("released", "here"), ("here", "released"), ("here", "here"):
+        shutil.rmtree(tmp_path / "state", ignore_errors=True)
+        daemon_of.start_of(trees[server])
+        command = [sys.executable, "-c", SCORING, seed, json.dumps({"wait": False} if client == "here" else {})]
+        found.append(json.loads(subprocess.check_output(command, env=trees[client].environment(daemon_of.url))))
+        assert daemon_of.stop() == 0
+        found[-1].append(sorted(path.name for path in tmp_path.glob("state/checkpoints/net@*")))
+    assert found[0][1] and found == [found[0]] * 4
 
 
 def test_memory_of_the_released_daemon_is_adopted_with_what_no_checkpoint_has(trees, daemon_of, tmp_path):

@@ -88,6 +88,8 @@ class Cluster:
         for node, host in enumerate(launch.hosts):
             for state in self.state_of(host, node), self.state_of(host, node) / f"node-{node}":
                 shutil.rmtree(sockets_of(str(state)), ignore_errors=True)
+        if launch.stalled:
+            shutil.rmtree(self.directory / ".config", ignore_errors=True)
         for claim in list(self.state.glob("**/claims/*/*")):  # The next launch would wait for these to expire.
             claim.unlink()
 

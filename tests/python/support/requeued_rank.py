@@ -42,6 +42,8 @@ class Launch:
     scores: dict = field(default_factory=dict)
     written: dict = field(default_factory=dict)  # by step, the nodes whose daemons write a checkpoint
     is_killed: bool = False
+    hands_over: tuple = ()  # the steps whose scores are not waited for
+    stalled: tuple = ()  # the nodes whose disks write nothing from the first of these scores on
     loads_ema: bool = True
     has_optimizer: bool = True
     before_close: object = None  # a function of the EMA and a client, whose result is reported
@@ -148,8 +150,12 @@ def train(launch, node, report):
         ema.flush()
         while client.show(ema.name)["snapshot_pending"]:
             time.sleep(0.005)
+        if step == launch.first + 4:  # At real sizes, the scores that a resume has restored are written by now.
+            ema._engine.reader.background_scores.wait()
+        if node in launch.stalled and step == launch.hands_over[0]:
+            stall_disk()
         if step in launch.scores:
-            ema.score(loss=launch.scores[step])
+            ema.score(loss=launch.scores[step], wait=step not in launch.hands_over)
         if step in launch.saves:
             dcp.save({"model": net.state_dict(), "ema": ema.state_dict()}, checkpoint_id=f"step-{step}")
         if node in launch.written.get(step, ()):
@@ -194,6 +200,25 @@ def daemons_of_this_host():
         with contextlib.suppress(OSError):
             found += [int(process.name)] * (wanted in (process / "cmdline").read_bytes())
     return found
+
+
+def wait_on_node_0(ema, client):
+    if dist.get_rank() == 0:
+        ema._engine.reader.background_scores.wait()
+
+
+def read_best(ema, client):
+    with client.view(ema.name, best="loss") as view:
+        return view.step, [row["step"] for row in client.scores(ema.name)["loss"]["scores"]]
+
+
+def stall_disk():
+    """Only the daemons of this host read the settings again."""
+    Path(".config/emad").mkdir(parents=True, exist_ok=True)
+    (new := Path(f".config/{os.getpid()}")).write_text("[checkpoint]\ncheckpoint-bandwidth=1\n")
+    new.replace(".config/emad/emad.conf")
+    for daemon in daemons_of_this_host():
+        os.kill(daemon, signal.SIGHUP)
 
 
 def train_several(launch, node, report):

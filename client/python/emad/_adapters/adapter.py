@@ -89,7 +89,9 @@ class Adapter:
         self._on_result()
         return exported
 
-    def score(self, scores: Any = None, *, profile: str | None = None, lower: Lower = None, **named: Any) -> None:
+    def score(
+        self, scores: Any = None, *, profile: str | None = None, lower: Lower = None, wait: Any = True, **named: Any
+    ) -> None:
         """Stores validation metrics for the EMA's current version, as in ``ema.score(accuracy=0.93)``.
 
         The call returns when the scores and their version are on disk. If the daemon fails, it only warns.
@@ -98,9 +100,14 @@ class Adapter:
             scores: Metrics by name.
             profile: The profile that was validated. Inside ``average_parameters(model, profile)``, that is the default.
             lower: Whether lower values are better, as for ``emad.View.score``.
+            wait: With False, training goes on while the daemon writes, and ``close()`` waits for that. If the daemon is
+                killed meanwhile, a ``state_dict()`` from after this call restores the scores when the job resumes from
+                it. A number is a metric named "wait".
             **named: Further metrics.
         """
-        self._engine.score(by_name(scores, named), profile, lower)
+        if not isinstance(wait, bool):
+            named["wait"], wait = wait, True
+        self._engine.score(by_name(scores, named), profile, lower, wait)
         self._on_result()
 
     def new_scores(self) -> list[Row]:

@@ -73,6 +73,13 @@ class CallbackEMA(ModelEMA):
         """
         return self._engine.modes_of(model)
 
+    def restore_scores(self) -> None:
+        """Restores the scores that a kill has lost, if the resumed checkpoint had no step left to train.
+
+        All ranks must call it when training ends.
+        """
+        self._engine.restore_scores()
+
     def extras(self, is_saved: bool, with_values: bool = False) -> dict[str, Any]:
         """Returns what a checkpoint needs besides the main EMA: update counts, run ids and any additional EMA profiles.
 

@@ -342,6 +342,8 @@ class Engine:
             self.resumer.adapt()
 
         self.session.reconfigure(schedule, register)
+        if state is not None:
+            self.reader.background_scores.on_load(state.header)
         if incoming is not None:
             self._missing_update.on_load()
             # If the script has deleted its model, the weights were kept in case a new EMA had to start from them. A
@@ -441,11 +443,15 @@ class Engine:
         return self.exporter.save(path, profile, dtype, tied_once)
 
     @entry
-    def score(self, scores: Mapping[str, Any], profile: str | None, lower: Any) -> None:
+    def score(self, scores: Mapping[str, Any], profile: str | None, lower: Any, waits: bool) -> None:
         with training_goes_on("this score is not kept"):
             profile = profile or self._swapped_profile
-            step = self.pusher.in_step(lambda: self.exporter.score(scores, profile, lower))
+            step = self.pusher.in_step(lambda: self.exporter.score(scores, profile, lower, waits))
             self.score_feed.skip_own(step, scores, None if profile == self.session.options.profile else profile)
+
+    @entry
+    def restore_scores(self) -> None:
+        self.exporter.restore_scores()
 
     @entry
     def new_scores(self) -> list[Row]:
@@ -477,7 +483,10 @@ class Engine:
         with self.lock:
             self.averaged.leave()
             self.resumer.undo.finish()
-            finish(self.abandon)
+            try:
+                self.reader.background_scores.wait()
+            finally:
+                finish(self.abandon)
         free_cached()
         self.resumer.read_warning.emit()
         self._missing_update.finish()

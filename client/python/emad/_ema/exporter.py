@@ -27,6 +27,8 @@ from .resume.resumer import Resumer
 from .session import Session
 from .source import Tensors
 
+_NOT_RESTORED = "the run may lack the scores of the last validation before the resume"
+
 
 class _Score(NamedTuple):
     """A score that is sent later, because the daemon does not have the scored version of the EMA yet."""
@@ -78,7 +80,7 @@ class Exporter:
         resumer.warn_if_stored_run(exported.step)
         return exported
 
-    def score(self, scores: Mapping[str, Any], profile: str | None, lower: _scores.Lower) -> int:
+    def score(self, scores: Mapping[str, Any], profile: str | None, lower: _scores.Lower, waits: bool) -> int:
         """Stores the scores for the EMA's current version, and returns that version's step."""
         session, topology, resumer = self._session, self._session.topology, self._resumer
         self._sync()
@@ -100,7 +102,7 @@ class Exporter:
             self._early_scores.append(early._replace(step=session.options.updates, updates=session.options.updates))
             return session.options.updates
         resumer.keep_changes()
-        step = self._reader.score(scores, profile, lower)
+        step = self._reader.score(scores, profile, lower, waits)
         resumer.warn_if_stored_run(step)
         return step
 
@@ -109,12 +111,22 @@ class Exporter:
 
         A score is discarded if the update count has changed since score(), as when another checkpoint was loaded.
         """
+        with training_goes_on(_NOT_RESTORED):
+            self._reader.background_scores.restore()
         while self._early_scores:
             score = self._early_scores.pop(0)
             if self._session.record.count.updates == score.updates:
                 with training_goes_on("this score is not kept"):
                     self._reader.flush()
                     self._give(score)
+
+    def restore_scores(self) -> None:
+        """Restores a loaded state's scores without an update, if the stored run lacks them. This is a collective."""
+        scores = self._reader.background_scores
+        with training_goes_on(_NOT_RESTORED):
+            if scores.is_restore_needed():
+                self._resumer.settle("scored")
+                scores.restore()
 
     def _score_stored(self, score: _Score, copy: held.Held) -> None:
         """Stores a score for a loaded state that has not been sent to the daemon yet.

@@ -27,6 +27,7 @@ from .._ranks.node_boxes import MARK, box_of
 from .._ranks.patience import Patience
 from .._tensors import served_name, served_number
 from .._warn import DaemonWarning, warn
+from .background_scores import BackgroundScores
 from .closed import Location
 from .copy_scores import CopyScores
 from .pusher import Pusher
@@ -63,7 +64,7 @@ class Reader:
         self._session, self._pusher, self._turns = session, pusher, turns
         # The daemon's latest reason for refusing an update. _settle() keeps it to tell the other nodes only once.
         self._refusal = ""
-        self._copy_scores = CopyScores(session)
+        self._copy_scores, self.background_scores = CopyScores(session), BackgroundScores(session)
         self._abandoned_step = -1  # The step for which a signal handler has given up waiting for the other ranks.
 
     def is_interrupting(self) -> bool:
@@ -182,15 +183,18 @@ class Reader:
             exported = session.client.export(name, profile, file, dtype=dtype, part=True, tied_once=tied_once)
         return exported if file is path else exported._replace(bytes=os.path.getsize(path))
 
-    def score(self, scores: Mapping[str, Any], profile: str | None, lower: Any) -> int:
+    def score(self, scores: Mapping[str, Any], profile: str | None, lower: Any, waits: bool) -> int:
         """Stores the scores for the EMA's newest version, and returns that version's step."""
         session = self._session
         self.flush()
         name = self._locate().version
         with session.client.view(name, profile or session.options.profile, tensors=[], part=True) as view:
-            with self._copy_scores.storing(view, scores) as own:
-                if own:
-                    view.score(own, lower=lower)
+            if waits or not session.is_open:
+                with self._copy_scores.storing(view, scores) as own:
+                    if own:
+                        view.score(own, lower=lower)
+            else:
+                self.background_scores.hand_over(view, self._copy_scores.to_hand_over(view, scores), lower)
             return view.step
 
     def _locate(self) -> Location:
@@ -283,7 +287,8 @@ class Reader:
         if of_job := shown.get("attributes", {}).get(MARK, {}).get("lineage"):
             # A checkpoint may get the header of any rank, so leave out whatever is known to this rank's daemon alone.
             ids, name, lineage = ids if self._session.topology.has_other_nodes else ((), ()), name_of_run(name), of_job
-        return Header(count, step, pusher.every.chosen, main, counters, *ids, lineage, name)
+        scores = self.background_scores.saved(shown)
+        return Header(count, step, pusher.every.chosen, main, counters, *ids, lineage, name, scores)
 
     def _read(self, profile: str, step: int | None, consume: Consume, known: tuple[int, int]) -> Version:
         session, name = self._session, self._locate().version

@@ -36,6 +36,7 @@ class ScoreFeed:
 
     def __init__(self) -> None:
         self._seen: dict[int, Row] = {}
+        self._polled: Mapping[str, Any] = {}  # The daemon's last answer. Most logging steps get the same one again.
         self._paused_until = 0.0
 
     @property
@@ -66,6 +67,9 @@ class ScoreFeed:
             return []
         except Error:
             return []  # update() already warns about an unavailable daemon.
+        if scores == self._polled:
+            return []
+        self._polled = scores
         current: dict[int, Row] = {}
         for name, metric in scores.items():
             for score in metric["scores"]:

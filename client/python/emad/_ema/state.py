@@ -74,6 +74,8 @@ class Header:
     """
     name: str = ""
     """The run's name. Unlike its ids, the name stays the same when the run moves to another state directory."""
+    scores: str = ""
+    """The validations that the daemon may not have written yet. See background_scores.py."""
 
     @property
     def spans_nodes(self) -> bool:
@@ -81,7 +83,8 @@ class Header:
         return bool(self.lineage) and len(self.runs) != 1
 
     def to_json(self, **more: str) -> str:
-        return json.dumps({**asdict(self), **more})
+        members = {key: value for key, value in asdict(self).items() if key != "scores" or value}
+        return json.dumps({**members, **more})
 
     @staticmethod
     def from_json(text: str) -> Header:

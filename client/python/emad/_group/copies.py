@@ -242,6 +242,16 @@ class Copies:
     def is_scoring(self) -> bool:
         return self._add("scoring", 0) > 0
 
+    def announce_scores(self, step: int, metrics: Iterable[str]) -> None:
+        """Lets the other nodes know which metrics rank 0 is handing over for a step."""
+        with contextlib.suppress(RuntimeError):  # The store may be gone, and no failure of the EMA may stop training.
+            for metric in *metrics, "":
+                self._set(f"scored/{metric}", step + 1)
+
+    def has_scored(self, step: int, metric: str = "") -> bool:
+        """Returns whether rank 0 has announced that metric for the step, or without a metric, all that it will."""
+        return self._add(f"scored/{metric}", 0) == step + 1
+
     def announce_stored_run(self, last_update_us: int) -> None:
         """Lets the other nodes recognize the run that rank 0 has found. Call it before the first note."""
         self._set("stored", last_update_us)

@@ -1,0 +1,278 @@
+"""Hands scores to the daemon without waiting for its disk, and restores those that a kill of the daemon has lost.
+
+The job's own checkpoint is what makes such a score durable. Its header lists the validations that the daemon may not
+have written yet. A job that resumes from it sends again those that its run lacks, and the loaded EMA is the version
+that the last of them has scored.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from .. import _scores
+from .._base.abi import CScore
+from .._calls import unwritten
+from .._errors import NoModelError
+from .._group.copies import name_of_run
+from .._models.optimizers import weakly
+from .._view import View, versions_of
+from .._warn import MetricWarning, warn
+from .callbacks import training_goes_on
+from .session import Session
+from .state import Header
+
+Table = Mapping[str, Any]
+"""A run's scores, as Client.scores() returns them."""
+
+_SCORE_COUNT_MAX = 512  # A daemon keeps no more than that either.
+# A rank sees only its own node's disk, so on several nodes the latest validations are listed even if they are on it.
+_LISTED_FOR_OTHER_NODES = 4
+
+
+class Validation(NamedTuple):
+    step: int
+    profile: str
+    values: Mapping[str, float]
+    lower: Mapping[str, bool | None]
+
+    def missing_in(self, table: Table) -> Validation:
+        """Returns the part of this validation that the table lacks."""
+        same = (one for one in _validations_at(table, self.step) if one.profile == self.profile)
+        listed = {name for one in same for name in one.values}
+        return self._replace(values={name: value for name, value in self.values.items() if name not in listed})
+
+    def is_after(self, table: Table) -> bool:
+        """Whether a metric's history ends before this validation. A full table drops scores, but never the last."""
+        return any(name not in table or table[name]["scores"][-1]["step"] < self.step for name in self.values)
+
+
+class _Saved(NamedTuple):
+    """What a checkpoint's header says, as Header.scores has it in JSON."""
+
+    validations: Sequence[Validation]
+    is_run_on_disk: bool
+    """Whether the daemon had written any checkpoint of the run. If not, a kill leaves no trace of the run."""
+    node_count: int
+
+
+class BackgroundScores:
+    """The validations of one EMA that may not be on the daemon's disk yet."""
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self._process = os.getpid()
+        self._validations: list[Validation] = []
+        self._is_awaited = True  # Whether wait() has run since the last validation.
+        self._is_loaded = False  # Whether restore() is due. This is equal on all ranks of a sharded model.
+        self._header: Header | None = None  # The loaded header, if it lists scores.
+
+    @property
+    def _is_copy(self) -> bool:
+        """Whether this is a DDP node's copy of the EMA, which lists the scores of rank 0's run as its own."""
+        replicas = self._session.topology.replicas
+        return replicas is not None and replicas.shares_directory
+
+    @property
+    def _node_count(self) -> int:
+        plan = self._session.topology.plan
+        return 1 if plan is None else plan.node_count
+
+    def hand_over(self, view: View, values: Mapping[str, float], lower: _scores.Lower) -> None:
+        """Returns once the daemon lists the scores of the view's version."""
+        session, is_copy = self._session, self._is_copy
+        if self._validations:
+            self._warn_if_lost(self._table())
+        self._note(view.step, view.profile, values, _scores.give(versions_of(view), values, lower, waits=False))
+        if is_copy or session.topology.has_other_nodes:
+            size = 4 * sum(one.numel() for one in session.source.parameters())
+            unwritten.expect(session.name, view.step, size, is_copy, weakly(self.wait))
+
+    def wait(self) -> None:
+        """Returns once the scores that were handed over are on disk, or after a warning that they are not."""
+        if self._is_awaited or self._session.is_closed or os.getpid() != self._process:
+            return
+        self._is_awaited = True
+        with training_goes_on("the scores of the last validation may not be on disk"):
+            # Scores wait a minute for a daemon that is gone, but one that restarts has lost or stored these by itself.
+            self._session.client.ping()
+            self._warn_if_lost(table := self._table())
+            latest = _validations_at(table, self._validations[-1].step) if self._validations else []
+            # The daemon answers a score once all that it has is on disk, also if the score says nothing new.
+            for step, profile, values, _ in latest[:1]:
+                _scores.give([self._version(step, profile)], dict(list(values.items())[:1]), None)
+
+    def saved(self, shown: Mapping[str, Any]) -> str:
+        """Returns Header.scores for a state that is being saved. `shown` is the daemon's description of the run."""
+        if self._header is not None:
+            return self._header.scores
+        if not (self._validations and shown.get("checkpoint")):
+            return ""
+        self._warn_if_lost(shown["scores"])
+        written, node_count = shown["checkpoint"]["step"], self._node_count
+        latest = self._validations[-_LISTED_FOR_OTHER_NODES:] if node_count > 1 else []
+        # A checkpoint of the scored step itself may have begun before the score came.
+        listed = [one for one in self._validations if written is None or one.step >= written or one in latest]
+        return json.dumps(_Saved(listed, written is not None, node_count)._asdict()) if listed else ""
+
+    def on_load(self, header: Header | None) -> None:
+        """Called when the script loads a state. The scores that it lists replace those that were handed over."""
+        session = self._session
+        is_same_name = header is not None and name_of_run(header.name) == name_of_run(session.name)
+        unwritten.forget(session.name)
+        self._validations, self._is_awaited, self._is_loaded = [], True, True
+        self._header = header if header and header.scores and is_same_name and not self._is_copy else None
+
+    def is_restore_needed(self) -> bool:
+        """Whether the stored run ends before a validation that the loaded state lists. This is a collective."""
+        if not self._is_loaded:
+            return False
+        is_needed, session = False, self._session
+        if (header := self._header) is not None and not session.topology.follows:
+            shown, saved = session.show() or {}, _decode(header.scores)
+            origin = (session.history().get("run") or {}).get("origin")
+            is_behind = (shown.get("step") or 0) <= header.step and _continues(header, saved, [origin])
+            is_needed = is_behind and saved.validations[-1].is_after(shown.get("scores", {}))
+        return any(session.topology.gather("check for lost scores", is_needed))
+
+    def restore(self) -> None:
+        """Sends the loaded state's scores that the run lacks. The daemon must have that state. This is a collective."""
+        if not self._is_loaded:
+            return
+        session, topology, header = self._session, self._session.topology, self._header
+        self._is_loaded, self._header = False, None
+        if header is not None and header.count.updates != session.record.count.updates:
+            header = None  # The script has assigned another count, so the state is not that step's any more.
+        # Only one rank of each node may have given scores.
+        header = next(filter(None, topology.gather("the scores of the checkpoint", header)), None)
+        if topology.follows or (header is None and not topology.has_other_nodes):
+            return
+        saved = None if header is None else _decode(header.scores)
+        if header and saved and (header.spans_nodes or _continues(header, saved, session.record.ids[1])):
+            self._restore_earlier(header, saved)
+            self._restore_loaded(saved)
+        elif topology.has_other_nodes:  # torch.distributed.checkpoint may have saved no header.
+            self._restore_loaded(_Saved([], True, self._node_count))
+
+    def _restore_earlier(self, header: Header, saved: _Saved) -> None:
+        """Restores the scores of steps before the loaded one. The daemon refuses a best one whose version is lost."""
+        session, topology = self._session, self._session.topology
+        earlier = [one for one in saved.validations if one.step < header.step]
+
+        def send() -> list[int]:
+            origin = (session.history().get("run") or {}).get("origin")
+            # A node that is new to the job has none of its earlier scores, and has lost none.
+            if topology.rank > 0 or (topology.plan is not None and not _continues(header, saved, [origin])):
+                return []
+            table = self._table()
+            missing = (one.missing_in(table) for one in earlier)
+            return [one.step for one in missing if one.values and not self._send(one)]
+
+        if not earlier:
+            return
+        lost = sorted(set().union(*topology.gather("lost scores", topology.together(send, "restore its scores"))))
+        # Any node that still took such a step for the best would keep a shard that has no counterpart.
+        topology.together(lambda: self._remove(lost), "remove its lost scores")
+        if lost and topology.is_first:
+            self._warn(lost, "the daemon was killed before it had written their version")
+
+    def _restore_loaded(self, saved: _Saved) -> None:
+        """Restores the scores of the loaded step. If any node lacks some, all write their shards of it again."""
+        topology = self._session.topology
+        shown = topology.together(self._session.show, "read its scores") or {}
+        step, table = shown.get("step"), shown.get("scores", {})
+        own = _validations_at(table, step)
+        # The later ones replace the earlier ones, so that this node keeps the values that it has.
+        found = [one for one in saved.validations if one.step == step]
+        found += [one for of_rank in topology.gather("the scores of the loaded step", own) for one in of_rank] + own
+        # A node that has left the job may be the one that was killed.
+        is_incomplete = saved.node_count != self._node_count or any(one.missing_in(table).values for one in found)
+        if not any(topology.gather("check for lost scores", bool(found) and is_incomplete)):
+            return
+
+        def send() -> None:
+            self._remove([one.step for one in own[:1]])
+            for one in _merged(found) if topology.rank == 0 else []:
+                self._send(one)
+
+        topology.together(send, "restore its scores")
+
+    def _send(self, validation: Validation) -> bool:
+        """Hands a validation over again, and returns False if the daemon cannot keep its version."""
+        step, profile, values, lower = validation
+        sent = _scores.give_again(self._version(step, profile), values, lower)
+        self._note(step, profile, values, sent or {})
+        return sent is not None
+
+    def _remove(self, steps: Sequence[int]) -> None:
+        self._validations = [one for one in self._validations if one.step not in steps]
+        for step in steps if self._session.topology.rank == 0 else ():
+            _scores.remove(self._version(step, None))
+
+    def _note(self, step: int, profile: str, values: Mapping[str, float], lower: Mapping[str, bool | None]) -> None:
+        """Remembers the scores that the daemon has taken, which are the keys of `lower`."""
+        if lower:
+            self._validations.append(Validation(step, profile, {name: values[name] for name in lower}, lower))
+            self._is_awaited = False
+        while sum(len(one.values) for one in self._validations) > _SCORE_COUNT_MAX:
+            del self._validations[0]
+
+    def _warn_if_lost(self, table: Table) -> None:
+        """Reports the scores that the daemon no longer has. Their versions are gone too, so they stay lost."""
+        lost = []
+        while self._validations and self._validations[-1].is_after(table):
+            lost.append(self._validations.pop().step)
+        if lost:
+            self._warn(
+                sorted(set(lost)), "the daemon was killed before it had written them, or the run was rolled back"
+            )
+
+    def _warn(self, steps: Sequence[int], cause: str) -> None:
+        which = f"step {steps[0]}" if len(steps) == 1 else f"{len(steps)} validations, steps {steps[0]} to {steps[-1]},"
+        warn(f"'{self._session.name}': the scores of {which} are lost, because {cause}", MetricWarning)
+
+    def _table(self) -> Table:
+        try:
+            return _scores.read_patiently(self._session.client, self._session.name)
+        except NoModelError:
+            return {}
+
+    def _version(self, step: int, profile: str | None) -> _scores.Version:
+        return _scores.Version(self._session.client, self._session.name, profile, CScore(step=step))
+
+
+def _validations_at(table: Table, step: int | None) -> list[Validation]:
+    """Returns the scores of a step, one validation for each profile."""
+    rows = ((name, metric, row) for name, metric in table.items() for row in metric["scores"] if row["step"] == step)
+    return _merged(
+        Validation(
+            row["step"],
+            row["profile"],
+            {name: math.nan if row["value"] is None else row["value"]},
+            {name: metric["lower"]},
+        )
+        for name, metric, row in rows
+    )
+
+
+def _merged(validations: Iterable[Validation]) -> list[Validation]:
+    """Merges validations of one step into one for each profile."""
+    merged: dict[str, Validation] = {}
+    for one in validations:
+        before = merged.get(one.profile, one)
+        merged[one.profile] = one._replace(values={**before.values, **one.values}, lower={**before.lower, **one.lower})
+    return list(merged.values())
+
+
+def _continues(header: Header, saved: _Saved, origins: Sequence[str | None]) -> bool:
+    """Whether a run with one of these original ids is the one that has saved the header, as far as anyone can tell."""
+    return not (saved.is_run_on_disk and header.origins) or not set(header.origins).isdisjoint(origins)
+
+
+def _decode(text: str) -> _Saved:
+    found = json.loads(text)
+    validations = [Validation(*one[: len(Validation._fields)]) for one in found["validations"]]
+    return _Saved(validations, found["is_run_on_disk"], found["node_count"])

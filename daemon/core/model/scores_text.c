@@ -80,24 +80,35 @@ static void name_escape(const char *name, char *ret_text)
 	*ret_text = '\0';
 }
 
-/* The numbers are written as signed ones, because jansson reads no others. */
-void scores_write(const struct scores *scores, FILE *file)
+/* The rows are put together from their strings, because printf would take a third of a validation's time. */
+static void rows_write(const struct scores *scores, FILE *file)
 {
-	char names[SCORE_NAME_COUNT_MAX][2 * SCORE_NAME_BYTES_MAX + 1];
+	char names[SCORE_NAME_COUNT_MAX][2 * SCORE_NAME_BYTES_MAX + 1], head[sizeof ",[-9223372036854775808,\""];
+	char text[sizeof head + sizeof names[0] + sizeof(struct score_row) + sizeof "\",\"\",,false"];
 
 	for (uint32_t m = 0; m < SCORE_NAME_COUNT_MAX; m++)
 		name_escape(scores->metrics[m].name, names[m]);
-	fputs("{\"rows\":[", file);
 	for (uint64_t i = 0; i < scores->row_count; i++) {
 		const struct score_row *row = &scores->rows[i];
+		char *end;
 
-		fprintf(file, "%s[%" PRId64 ",\"%s\",\"%s\",%s,%s", i > 0 ? "," : "", (int64_t)row->step,
-			names[row->metric], row->profile, row->value_text,
-			scores->metrics[row->metric].is_lower_better ? "true" : "false");
+		if (i == 0 || row->step != row[-1].step)
+			(void)snprintf(head, sizeof head, ",[%" PRId64 ",\"", (int64_t)row->step);
+		end = stpcpy(stpcpy(stpcpy(text, head + (i == 0)), names[row->metric]), "\",\"");
+		end = stpcpy(stpcpy(stpcpy(end, row->profile), "\","), row->value_text);
+		stpcpy(end, scores->metrics[row->metric].is_lower_better ? ",true" : ",false");
+		fputs(text, file);
 		if (row->branch != 0)
 			fprintf(file, ",%" PRId64, (int64_t)row->branch);
 		fputc(']', file);
 	}
+}
+
+/* The numbers are written as signed ones, because jansson reads no others. */
+void scores_write(const struct scores *scores, FILE *file)
+{
+	fputs("{\"rows\":[", file);
+	rows_write(scores, file);
 	fputs("],\"kept\":[", file);
 	for (uint64_t k = 0; k < scores->kept_count; k++)
 		fprintf(file, "%s%" PRId64, k > 0 ? "," : "", (int64_t)scores->kept[k].step);

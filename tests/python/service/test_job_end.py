@@ -27,11 +27,12 @@ for step in range(1, 8):
 """
 ENDINGS = {"closes": "trainer.close()", "exits": "", "fails": "raise SystemExit(1)"}
 STOP_VALUE = 0x656D6164  # USERS_STOP_VALUE in proto/wire/users_file.h
-# Pushes seven steps to the daemon of the URL argv[1], and stays until its input ends.
+# Pushes seven steps to the daemon of the URL argv[1], and stays until its input ends. A checkpoint of
+# several profiles has several files, between which a daemon can give it up.
 HOLD = """
 import sys, emad, numpy as np
 client = emad.Client(sys.argv[1] or None)
-trainer = client.trainer("net", {"w": np.zeros(4, "f4")})
+trainer = client.trainer("net", {"w": np.zeros(4, "f4")}, profiles={"a": "raw", "b": "raw", "c": "raw"})
 for step in range(1, 8):
     trainer.push(step, {"w": np.ones(4, "f4")}, wait=True)
 print(client.ping().pid, flush=True)

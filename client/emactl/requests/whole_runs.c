@@ -6,7 +6,7 @@
 #include "client/connection/error.h"
 #include "client/connection/own_daemon.h"
 #include "client/emactl/requests/ask.h"
-#include "client/spread_run.h"
+#include "client/runs/spread_run.h"
 #include "client/stored/stored_run.h"
 #include "proto/util/shell_word.h"
 

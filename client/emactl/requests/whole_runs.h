@@ -1,5 +1,5 @@
 /*
- * Shows and reads a run that a job has spread over a shared state directory as one run (client/spread_run.h).
+ * Shows and reads a run that a job has spread over a shared state directory as one run (client/runs/spread_run.h).
  */
 #pragma once
 

@@ -1,7 +1,7 @@
 /*
  * Compares the daemon's current run with what the other nodes have stored under its name. See spread_run.h.
  */
-#include "client/spread_run.h"
+#include "client/runs/spread_run.h"
 
 #include "client/connection/error.h"
 #include "client/connection/own_daemon.h"

@@ -104,7 +104,7 @@ static int values_await(struct background *background, struct background_push *b
 	if (is_good)
 		return 0;
 	return reason_set(reason, STATUS_EREFUSED,
-	                  "step %" PRIu64 " was skipped: the weights were changed while emad was still copying them. "
+	                  "step %" PRIu64 " was lost: the weights were changed while emad was still copying them. "
 	                  "Wait for emad_fence() to return before changing them",
 	                  push->step);
 }

@@ -351,10 +351,10 @@ static void warnings_write(struct emad_tune *tune, const struct emad_trial *best
 	if (worst->error > POSTHOC_ERROR_NOTED)
 		reason_set(
 			&tune->snapshot_warning, 0,
-			"the search result may be inaccurate: %zu snapshots are too few. The EMA of relative length "
+			"the search result may be inaccurate: %zu snapshot%s too few. The EMA of relative length "
 			"%g (%s) was approximated with an error of %.1f %%. In the next run, pass a smaller posthoc= "
 			"interval",
-			tune->step_count, worst->std,
+			tune->step_count, tune->step_count == 1 ? " is" : "s are", worst->std,
 			worst == best ? "the best" : "close to the best", 100 * worst->error);
 }
 

@@ -343,7 +343,7 @@ static void beside_tell(const struct emactl *emactl, const struct import *import
 	if (count > 0)
 		output_note(emactl,
 			    "warning: the file seems to hold both raw and EMA weights, and all are imported as one "
-			    "model: %u of %u have EMA names like '%s'. Save the EMA in a file of its own, and "
+			    "model: %u of %u tensors have EMA names like '%s'. Save the EMA in a file of its own, and "
 			    "import that with --replace",
 			    count, contents->entry_count, first);
 }

@@ -447,7 +447,7 @@ const struct command COMMAND_TOP = {
 		"              W waits for a rank that is missing\n"
 		"              L lagging: every stage of a rank is full, its trainer has to wait\n"
 		"              N new: no push has been applied yet\n"
-		"              E error: a push was rejected in the last ten seconds, values of the EMA are not\n"
+		"              E error: a push was refused in the last ten seconds, values of the EMA are not\n"
 		"                finite, or a checkpoint or snapshot could not be written\n"
 		"  STEP        the trainer's step in the newest version, and how many steps a second; without a\n"
 		"              trainer, a terminal shows the STATE of 'emactl list' in place of that rate\n"
@@ -456,7 +456,7 @@ const struct command COMMAND_TOP = {
 		"  READERS     readers that have a version open; in a pipe V/READ, with the versions in memory first\n"
 		"  CHECKPOINT  how long ago the newest one was written\n"
 		"  BEST        the best value of the model's first score, and its step; 'emactl scores' has all\n"
-		"  REFUSED     pushes that were rejected, and the latest error about a push or a file\n"
+		"  REFUSED     pushes that were refused, and the latest error about a push or a file\n"
 		"If the daemon becomes unreachable, the table stays and says so. It continues when the daemon is back.\n"
 		"\nJSON: one object a line: model, state (the letter), step, steps_per_s, version, lag, decay, drift,\n"
 		"versions, readers, memory_bytes, checkpoint_us (since 1970), best, refused, trouble; null where unknown.\n",

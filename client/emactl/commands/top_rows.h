@@ -13,7 +13,7 @@
 
 /* X(NAME, letter, what it means). A row shows the first that holds. */
 #define TOP_STATES(X)                                                                                                 \
-	X(ERROR, 'E', "updates are rejected, values are not finite, or a file could not be written")                 \
+	X(ERROR, 'E', "updates are refused, values are not finite, or a file could not be written")                  \
 	X(WAITING, 'W', "a rank is missing: the others wait for it")                                                  \
 	X(LAGGING, 'L', "the daemon cannot keep up with the updates, so training has to wait")                        \
 	X(NEW, 'N', "no update has been applied yet")                                                               \

@@ -153,7 +153,7 @@ class ProfileError(Error, ValueError):
 
 
 class RefusedError(Error):
-    """A guard has rejected a push."""
+    """A guard has refused a push."""
 
     code, name = -10022, "refused"
     result: Optional[tuple] = None
@@ -161,7 +161,7 @@ class RefusedError(Error):
 
 
 class ChangedError(RefusedError):
-    """Tensors were changed before their values had been copied: that push is skipped."""
+    """Tensors were changed before their values had been copied: that push is lost."""
 
 
 class InternalError(Error):

@@ -49,7 +49,7 @@ class ResumeWarning(EmadWarning):
 
 
 class DaemonWarning(EmadWarning):
-    """The daemon is unreachable, has rejected an update, or is short of memory or disk. Training continues."""
+    """The daemon is unreachable, has refused an update, or is short of memory or disk. Training continues."""
 
 
 class PerformanceWarning(EmadWarning):

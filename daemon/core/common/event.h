@@ -23,7 +23,7 @@ enum event_severity {
 	X(MODEL_REGISTERED, "86f8190985db44ec839addf3e5814fac", "a rank of a trainer has registered a model")          \
 	X(MODEL_REMOVED, "08eb5f7f4f934951b19adaaa20ef1938", "a model was removed or replaced")                        \
 	X(MODEL_RESUMED, "ec4c2fcab231f90cb307c787c6e31eb8", "a model has resumed after a restart")             \
-	X(SNAPSHOT_REFUSED, "81bdfccf117e4bbe86351c69aa5a4d6e", "a step was skipped, wholly or in part")               \
+	X(SNAPSHOT_REFUSED, "81bdfccf117e4bbe86351c69aa5a4d6e", "a step was refused, wholly or in part")               \
 	X(SNAPSHOT_LEFT, "8e92b591b5894d76b967ac090d043f8b", "a step was still queued at shutdown")                            \
 	X(VIEWS_REVOKED, "9c7a014d00ff429c9753a66ff2493b5f", "readers held updates up for longer than they may")       \
 	X(CONFIGURATION_RELOADED, "3a44d9a5057547a1b4ab51d86cd7a996", "settings were reloaded, with the result")

@@ -377,8 +377,7 @@ static int writer_admit(struct call *call, struct name_claim *claim, uint64_t pa
 		return CALL_WAIT;
 	return reason_set(
 		&call->reason, STATUS_EBUSY,
-		"'%s' is in use on %s, which shares the state directory: let that job end, or use another name. If one job "
-		"runs on both nodes, give each node its own EMAD_STATE_DIR",
+		"'%s' is in use on %s, which shares the state directory: let that job end, or use another name",
 		claim->name, claim->holder.node);
 }
 

@@ -174,9 +174,8 @@ static int prefix_check(struct call *call, const struct model *model, const stru
 	    !registration_prefix(wish->manifest, model->manifest, &difference))
 		return 0;
 	return reason_set(&call->reason, STATUS_EMANIFEST,
-	                  "%.300s. To keep the EMA, give the model's tensors their stored names, or rename the "
-	                  "stored ones with 'emactl export' and 'emactl import --strip'. resume=never starts a new "
-	                  "run",
+	                  "%.300s. To keep the EMA, wrap or unwrap the model so that its names match the "
+	                  "stored ones. To start a new run instead, pass resume=\"never\"",
 	                  difference.text);
 }
 

@@ -106,10 +106,11 @@ static void registration_take(struct call *call, struct model *model, struct wis
 	if (wish->rank == 0 && registration_standing(model, call->request, standing, sizeof standing))
 		about.severity = EVENT_WARNING;
 	service_event_about(service, &about,
-	                    "%s: rank %" PRIu32 " of %" PRIu32 " registered for training, with %" PRIu32 " tensors, "
+	                    "%s: rank %" PRIu32 " of %" PRIu32 " registered for training, with %" PRIu32 " tensor%s, "
 	                    "%" PRIu64 " bytes per update%s%s",
-	                    model->name, wish->rank, model->world,
-	                    model->manifest->tensor_count, model->ranks[wish->rank].stages.pieces->stage_bytes,
+	                    model->name, wish->rank, model->world, model->manifest->tensor_count,
+	                    model->manifest->tensor_count == 1 ? "" : "s",
+	                    model->ranks[wish->rank].stages.pieces->stage_bytes,
 	                    standing[0] ? "; " : "", standing);
 }
 

@@ -146,8 +146,8 @@ static int undo_await(struct call *call, const char *name)
 	if (!call->expired)
 		return CALL_WAIT;
 	return reason_set(&call->reason, STATUS_ETIMEOUT,
-			  "timed out waiting for '%s': a job has loaded a state into the EMA, but has made no update "
-			  "yet; try again after its first update",
+			  "timed out waiting for '%s': a job has loaded a state into it, which cannot be scored while "
+			  "the load may still be undone. Try again once that job has updated the EMA or has ended",
 			  name);
 }
 

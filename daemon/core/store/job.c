@@ -244,9 +244,8 @@ void store_complete(struct service *service, const struct instant *now, struct s
 		catalog_wake(service);
 	if (job->moved.count > 0)
 		service_event(service, EVENT_NOTICE, job->base, 0,
-			      "%s: moved %" PRIu64 " snapshots (saved EMAs) to %s, because they belong to another "
-			      "run or to rolled-back steps",
-			      job->base, job->moved.count, job->moved.directories);
+			      "%s: moved %" PRIu64 " snapshot%s of another run or of rolled-back steps to %s",
+			      job->base, job->moved.count, job->moved.count == 1 ? "" : "s", job->moved.directories);
 	catalog_update(service, now, &job->directories, job->kind == JOB_INSPECT, !job->is_incomplete);
 	if (job->holder.node[0])
 		catalog_note_holder(service, job->name, &job->holder);

@@ -90,7 +90,7 @@ static int note_delete(struct workspace *workspace, struct reason *reason)
 	if (directory_open(workspace, STORED_UNDO, false, &fd, &ignored) == 0) {
 		(void)place->calls->unlinkat(fd, TEMPORARY, 0);
 		if (place->calls->unlinkat(fd, NOTE, 0) != 0 && errno != ENOENT)
-			code = files_failed(place, reason, "cannot delete emad's outdated bookkeeping file", NOTE);
+			code = files_failed(place, reason, "cannot delete the outdated file", NOTE);
 		place->calls->close(fd);
 	}
 	stored_name_write(workspace->job->directory, STORED_UNDO, step.directory);

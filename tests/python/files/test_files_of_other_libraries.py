@@ -243,7 +243,7 @@ def test_a_few_averages_beside_weights_are_named(run, name, tmp_path):
         safetensors_numpy.save_file({key: value.numpy() for key, value in state.items()}, tmp_path / "few.safetensors")
         for file in ("few.pt", "few.safetensors"):
             done = run("import", name, tmp_path / file, "--updates", 5, "--replace")
-            assert f"1 of 13 have EMA names like '{average}'" in done.stderr
+            assert f"1 of 13 tensors have EMA names like '{average}'" in done.stderr
     torch.save({**layers, "layer3.ema_size": torch.zeros(1)}, tmp_path / "few.pt")
     assert "names like" not in run("import", name, tmp_path / "few.pt", "--updates", 5, "--replace").stderr
 

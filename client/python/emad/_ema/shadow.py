@@ -251,10 +251,10 @@ class ShadowModel:
             name = canonical_name(place.name)
             if name not in own or own[name].shape != place.raw().shape:
                 raise ManifestError(
-                    f"the layers of ema.ema, the EMA copy of the model, were changed: it has "
-                    f"{'a different' if name in own else 'no'} '{name}'. Make that change in the trained model. "
-                    f"Then create a new {source.owner} with name={source.name!r} and resume='adapt', which keeps the "
-                    "EMA of the unchanged tensors"
+                    f"ema.ema no longer has the layers of the trained model: '{name}' "
+                    f"{'has another shape' if name in own else 'is missing'}. To change a layer, change it in the "
+                    f"trained model, and create a new {source.owner} with name={source.name!r} and resume='adapt'. "
+                    "The unchanged tensors keep their EMA"
                 )
         with self._as_trained(module):
             values = {self._session.options.profile: cpu_copy(source.seed_of(own))}

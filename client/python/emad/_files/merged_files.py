@@ -163,7 +163,8 @@ class Merge:
                 raise ManifestError(
                     f"'{other.path}' has no tensor '{name}', so it cannot be merged. It has {other.parts_text()}, "
                     f"and '{newest.path}' has {newest.parts_text()}. Omit that checkpoint, or select an entry that "
-                    "both have with key= (--key)"
+                    "both have with key= (--key). If there is none, first convert each file with "
+                    "`emactl merge FILE -o FILE.safetensors`"
                 )
             are_real = found.dtype.is_real and tensor.dtype.is_real
             dtypes_fit = are_real or found.dtype == tensor.dtype

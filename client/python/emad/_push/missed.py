@@ -67,7 +67,7 @@ class Missed:
         if is_news:
             text = cause() or "an update was refused by the daemon"
             warn(
-                f"'{self.name}': {text}; training continues, and the number of skipped updates is logged at the end",
+                f"'{self.name}': {text}; training continues, and logs at its end how many updates were affected",
                 DaemonWarning,
             )
 

@@ -27,7 +27,7 @@ units := emad.service emad@.service emad-attach.socket emad-http.socket
 pages := README.md client/demo/accuracy.png $(wildcard client/docs/* client/examples/*.py client/examples/*.c) \
 	$(wildcard .github/CONTRIBUTING.md) daemon/README.md systemd/README.md tests/README.md tests/bench/RESULTS.md \
 	proto/PROTOCOL.md proto/SCHEDULES.md systemd/jobs/slurm-prolog.sh systemd/jobs/slurm-epilog.sh \
-	systemd/jobs/train.sbatch systemd/jobs/Containerfile systemd/jobs/pod.yaml
+	systemd/jobs/train.sbatch systemd/jobs/evaluator.sbatch systemd/jobs/Containerfile systemd/jobs/pod.yaml
 manuals := daemon/emad.8 daemon/emad.conf.5 client/emactl/emactl.1 client/libemad.3 proto/emad-protocol.7
 
 for_the_system := systemd/system-preset/50-emad.preset=$(presetdir)/50-emad.preset \

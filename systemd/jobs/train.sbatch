@@ -7,7 +7,7 @@
 #SBATCH --requeue
 #
 # Trains with a daemon beside rank 0, which slurm-prolog.sh has started. Where a sharded model runs on several nodes, all ranks
-# need the same daemon: see "Multi-node: one daemon" in client/docs/distributed.md.
+# need the same daemon: see "One daemon for all nodes" in client/docs/multi-node.md.
 set -euo pipefail
 
 export EMAD_SOCKET=ipc:///run/emad-jobs/$SLURM_JOB_ID/emad.sock

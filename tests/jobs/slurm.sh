@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 #
 # A real Slurm of one node, with its default settings, ends and suspends jobs: see slurm_cases.py. A second pass adds
-# SignalChildrenProcesses=yes. Then it runs systemd/jobs/train.sbatch, with the prolog and the epilog beside it. For a machine that
-# may be spoilt: see tests/tree.sh. The wheel is installed there.
+# SignalChildrenProcesses=yes. Then it runs systemd/jobs/train.sbatch, with the prolog and the epilog beside it, and at last
+# sharded jobs on two nodes: see slurm_nodes.py. For a machine that may be spoilt: see tests/tree.sh. The wheel is installed there.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
@@ -15,7 +15,7 @@ fi
 ip link set lo up
 ip address add 10.0.0.1/32 dev lo
 hostname node1
-printf '127.0.0.1 localhost\n10.0.0.1 node1\n' >/etc/hosts
+printf '127.0.0.1 localhost\n10.0.0.1 node1\n10.0.0.2 node2\n' >/etc/hosts
 useradd --create-home alice
 sudo() { "$@"; }
 eval "$(grep '^sudo install .* /etc/slurm/$' systemd/README.md)"
@@ -25,9 +25,10 @@ cat >/etc/slurm/slurm.conf <<-'END'
 	ClusterName=test
 	SlurmctldHost=node1
 	SlurmctldLogFile=/var/log/slurm/slurmctld.log
-	SlurmdLogFile=/var/log/slurm/slurmd.log
+	SlurmdLogFile=/var/log/slurm/%n.log
+	SlurmdPidFile=/run/%n.pid
 	StateSaveLocation=/var/lib/slurm/state
-	SlurmdSpoolDir=/var/lib/slurm/spool
+	SlurmdSpoolDir=/var/lib/slurm/%n
 	SlurmdParameters=config_overrides
 	GresTypes=gpu
 	NodeName=node1 CPUs=32 RealMemory=1000 Gres=gpu:2
@@ -35,7 +36,7 @@ cat >/etc/slurm/slurm.conf <<-'END'
 END
 echo IgnoreSystemd=yes >/etc/slurm/cgroup.conf                 # none runs here
 printf 'Name=gpu File=/dev/%s\n' null zero >/etc/slurm/gres.conf # which nobody opens
-mkdir -p /run/munge /var/lib/slurm/state /var/lib/slurm/spool
+mkdir -p /run/munge /var/lib/slurm/{state,node1,node2}
 chown munge: /run/munge
 setpriv --reuid munge --regid munge --clear-groups munged
 
@@ -98,3 +99,20 @@ as_alice scontrol requeue 1 # as after a node has failed
 as_alice scontrol update JobId=1 StartTime=now+3
 expect 20
 slurm_stop
+
+# The second node has its own network, host name and /tmp, in which a daemon has its sockets. The rest is shared.
+echo "two nodes"
+sed -i '/^Prolog=\|^Epilog=/d; s/^NodeName=node1/NodeName=node[1-2]/' /etc/slurm/slurm.conf
+unshare --net --uts --mount sh -ec 'hostname node2; mount -t tmpfs tmpfs /tmp; touch node2.up; exec sleep infinity' &
+node2=$!
+wait_until '[ -e node2.up ]'
+ip link add eth0 type veth peer name eth0 netns $node2
+ip link set eth0 up
+ip route add 10.0.0.2 dev eth0 src 10.0.0.1
+nsenter --target $node2 --net sh -ec 'ip link set lo up; ip address add 10.0.0.2/24 dev eth0; ip link set eth0 up'
+slurm_start
+nsenter --target $node2 --net --uts --mount --root --wd slurmd
+wait_until 'sinfo --noheader --states=idle --format=%D | grep -qx 2'
+python3 /emad/tests/jobs/slurm_nodes.py || { tail -n 40 slurm-{requeued,cancelled}.out; exit 1; }
+slurm_stop
+kill $node2

@@ -1,6 +1,6 @@
 """slurm_cases.py defaults|children ends and suspends trainings in each of Slurm's ways, and checks the disk.
 
-The operator guide promises what CASES says. slurm.sh runs this as root, in alice's home. Each job runs preemptible.py.
+clusters.md promises what CASES says. slurm.sh runs this as root, in alice's home. Each job runs preemptible.py.
 """
 
 import json

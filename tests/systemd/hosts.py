@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
 """
-The operator guide's section on other machines, followed to the letter on two of them, in network namespaces: one with the service
+The guide's section on TLS for other machines, followed to the letter on two of them, in network namespaces: one with the service
 under a systemd of its own (host.sh), and one for trainer and evaluator that shares nothing with it but the cable. What
 stands in the section's blocks is what is run. Exit status 77, with a reason, where there can be no such hosts.
 
@@ -22,7 +22,7 @@ from pages import examples
 ADDRESSES = {"averages.example": "10.252.7.1", "away.example": "10.252.7.2"}
 NETWORKS = {"averages": f"emad-averages-{os.getpid()}", "away": f"emad-away-{os.getpid()}"}
 
-BLOCKS = examples("systemd/README.md", "## Connect other machines")
+BLOCKS = examples("client/docs/network.md", "## Set up TLS")
 CERTIFICATES, SETTINGS, UNIT, START, INSTALL, TRAIN, EVALUATE = (text for _, text in BLOCKS)
 
 # What `scp` is where there is no ssh.

@@ -29,7 +29,7 @@ PAGES = (
         if name.endswith((".md", ".png", ".py", ".c"))
     ),
     "proto/PROTOCOL.md", "proto/SCHEDULES.md", ".github/CONTRIBUTING.md",
-    *(f"systemd/jobs/{name}" for name in ("slurm-prolog.sh", "slurm-epilog.sh", "train.sbatch", "Containerfile", "pod.yaml")),
+    *(f"systemd/jobs/{name}" for name in os.listdir(os.path.join(ROOT, "systemd/jobs"))),
 )
 FILES = {
     "bin/emad": 0o755,

@@ -103,7 +103,7 @@ def secure_nodes(switch, tmp_path):
 def test_another_host_exports_and_watches_over_tls(switch, secure_nodes, emactl, tmp_path):
     nodes, environment = secure_nodes
     environment["PATH"] = f"{emactl.parent}:{environment['PATH']}"
-    export = examples("client/docs/distributed.md", "## Multi-node: a daemon per node")[2][1].splitlines()[0]
+    export = examples("client/docs/multi-node.md", "## Read the run")[1][1].splitlines()[0]
     export = export.replace("gpu1", nodes[0].host.address).replace("gpu2", nodes[1].host.address)
     watch = (
         f"emactl watch run42/net --socket {nodes[1].host.address}:7475,{nodes[0].host.address}:7475 --json "

@@ -6,6 +6,7 @@ import json
 import os
 import re
 import shutil
+import signal
 import subprocess
 from getpass import getuser
 
@@ -13,7 +14,7 @@ import emad
 import pytest
 import torch
 from certificates import Authority
-from conftest import PACKAGE, ROOT, DaemonProcess
+from conftest import PACKAGE, ROOT, WAIT_SECONDS, DaemonProcess
 from joined_runs import tensors_in
 from pages import YOURS, examples
 from ports import free_port
@@ -26,9 +27,9 @@ needs_no_daemon = pytest.mark.skipif(
     os.path.exists("/run/emad/emad.sock"), reason="this host has a daemon for everybody"
 )
 
-PAGE = "client/docs/distributed.md"
-SCRIPT = examples(PAGE, "## One node")[0][1]
-BY_HAND, JOB = (text for _, text in examples(PAGE, "## Multi-node: one daemon"))
+PAGE = "client/docs/multi-node.md"
+SCRIPT = examples("client/docs/distributed.md", "## Sharded models")[0][1]
+BY_HAND, JOB = (text for _, text in examples(PAGE, "## One daemon for all nodes"))
 
 # What the guide leaves to its readers.
 BEFORE = """
@@ -47,9 +48,10 @@ SHARDED = "model = fully_shard(model)\nopt = torch.optim.SGD(model.parameters(),
 STEP = "    model(batch).square().mean().backward()\n"
 
 
-PLAIN_JOB, ON_LOGIN_NODE, JOINED = (text for _, text in examples(PAGE, "## Multi-node: a daemon per node"))
-EVALUATED_JOB = examples(PAGE, "## An evaluator beside the job")[0][1]
-LISTEN, READ = (text for _, text in examples(PAGE, "## Read from another node"))
+PLAIN_JOB = examples(PAGE, "## Start the job")[0][1]
+ON_LOGIN_NODE, JOINED = (text for _, text in examples(PAGE, "## Read the run"))
+EVALUATED_JOB = (ROOT / "systemd/jobs/evaluator.sbatch").read_text()
+LISTEN, READ = (text for _, text in examples("client/docs/network.md", "## Read from another node"))
 
 
 def program(folder, name, text):
@@ -232,6 +234,13 @@ def test_the_sharded_job_is_scored_and_then_exported_and_tuned(home, emactl, tmp
     options = {"env": home, "cwd": tmp_path, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
     (during,) = all_said([subprocess.Popen(["sh", "-ec", job], **options)])
     assert ("step 50, version" in during) if has_evaluator else any(tmp_path.glob("**/node-1/checkpoints/*"))
+    if has_evaluator:  # Submitted again, the job has no step left to train, and must not wait for the evaluator.
+        (tmp_path / "train.py").write_text((tmp_path / "train.py").read_text().replace("range(50)", "range(0)"))
+        again = subprocess.Popen(["sh", "-ec", job], start_new_session=True, **options | {"stdout": None})
+        try:
+            assert again.wait(WAIT_SECONDS) == 0
+        finally:
+            os.killpg(again.pid, signal.SIGKILL)  # Slurm would kill the evaluator.
     (later,) = all_said([subprocess.Popen(["sh", "-ec", after], **options)])
     assert "may not be the final EMA" not in later
     for file in ("best/model.safetensors", "tuned.safetensors"):

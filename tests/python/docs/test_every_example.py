@@ -38,21 +38,21 @@ RUN_BY = {
             "Inspect and combine",
         ],
         "tests/python/integrations/test_lm_eval.py": ["Hugging Face models"],
+    },
+    "client/docs/merging.md": {
         "tests/python/integrations/test_framework_pages.py": ["Merge Hugging Face directories"],
-        "tests/python/integrations/test_merged_checkpoints.py": ["Merge checkpoints"],
+        "tests/python/integrations/test_merged_checkpoints.py": ["Merge files"],
     },
     "client/docs/distributed.md": {
-        "tests/python/distributed/test_torchrun.py": [
-            "One node",
-            "Multi-node: one daemon",
-            "Multi-node: a daemon per node",
-            "Read from another node",
-            "An evaluator beside the job",
-        ],
+        "tests/python/distributed/test_torchrun.py": ["Sharded models"],
         "tests/python/docs/test_examples.py": ["DistributedDataParallel"],
-        "tests/python/stacks/stack_jobs.py": ["torchtitan", "Megatron"],
-        "tests/python/docs/test_pages.py": ["One node", "Shards without PyTorch"],
+        "tests/python/docs/test_pages.py": ["Sharded models", "Shards without PyTorch"],
     },
+    "client/docs/multi-node.md": {
+        "tests/python/distributed/test_torchrun.py": ["Start the job", "Read the run", "One daemon for all nodes"],
+        "tests/jobs/slurm_nodes.py": ["Start the job", "Keep every step on preemption"],
+    },
+    "client/docs/torchtitan-megatron.md": {"tests/python/stacks/stack_jobs.py": ["torchtitan", "Megatron"]},
     "client/docs/integrations.md": {
         "tests/python/integrations/test_framework_examples.py": ["Lightning"],
         "tests/python/integrations/test_framework_pages.py": [
@@ -66,7 +66,12 @@ RUN_BY = {
         "tests/python/integrations/test_own_tests.py": ["timm"],
     },
     "client/docs/migrating.md": {
-        "tests/python/docs/test_pages.py": ["From a hand-written EMA", "Import an existing EMA"]
+        "tests/python/docs/test_pages.py": [
+            "From a library's class",
+            "From a hand-written EMA",
+            "From RT-DETR, D-FINE or DEIM",
+            "Import an existing EMA",
+        ]
     },
     "client/docs/serving.md": {
         "tests/python/files/test_hugging_face.py": [
@@ -86,17 +91,23 @@ RUN_BY = {
             "Load it",
         ],
     },
+    "client/docs/network.md": {
+        "tests/python/distributed/test_torchrun.py": ["Read from another node"],
+        "tests/systemd/hosts.py": ["Set up TLS"],
+        "tests/python/docs/test_pages.py": ["Set up TLS"],
+    },
+    "client/docs/storage.md": {"tests/python/docs/test_pages.py": ["Restore an older version"]},
     "client/docs/api.md": {},
+    "client/docs/clusters.md": {},
     "client/docs/environment.md": {},
     "client/docs/performance.md": {},
     "client/docs/terms.md": {},
     "client/docs/troubleshooting.md": {},
     "systemd/README.md": {
         "tests/systemd/guide.py": ["Start the service", "Settings", "For yourself, without root", "Remove it"],
-        "tests/systemd/hosts.py": ["Connect other machines"],
         "tests/jobs/slurm.sh": ["Slurm, Kubernetes, containers"],
         "tests/jobs/container.sh": ["Slurm, Kubernetes, containers"],
-        "tests/python/docs/test_pages.py": ["Settings", "Restore an older average", "HTTP: metrics, a page, downloads"],
+        "tests/python/docs/test_pages.py": ["Settings", "HTTP: metrics, a page, downloads"],
     },
     "proto/PROTOCOL.md": {"tests/python/docs/test_pages.py": ["A client in ten messages"]},
     "proto/SCHEDULES.md": {"tests/python/docs/test_pages.py": ["Writing one"]},
@@ -131,6 +142,12 @@ def test_no_page_is_forgotten():
     folders = ("", ".github", "client", "client/docs", "daemon", "proto", "systemd", "tests", "tests/bench")
     pages = {str(path.relative_to(ROOT)) for folder in folders for path in (ROOT / folder).glob("*.md")}
     assert pages == {*RUN_BY, *COMMANDS_OF_TESTS}
+
+
+def test_each_guide_is_short():
+    guides = [page for page in RUN_BY if page.startswith(("README", "client/docs", "systemd")) and "api.md" not in page]
+    lengths = {page: len((ROOT / page).read_text().split()) for page in guides}
+    assert {page: words for page, words in lengths.items() if words > 1700} == {}
 
 
 @pytest.mark.parametrize("page", COMMANDS_OF_TESTS)

@@ -1,5 +1,6 @@
 """What the pages have the reader type works, as it is typed and in that order. test_every_example.py says what other tests type."""
 
+import math
 import os
 import re
 import shutil
@@ -35,8 +36,9 @@ RUN = [
     ("client/docs/evaluation.md", "## From the shell", TRAINED),
     ("client/docs/evaluation.md", "## Tune the EMA length after the run", FIRST.partition("ema = ")[0]),
     ("client/docs/evaluation.md", "## Inspect and combine", TRAINED),
+    ("client/docs/migrating.md", "## From a library's class", YOURS),
     ("client/docs/migrating.md", "## Import an existing EMA", YOURS + OTHERS),
-    ("systemd/README.md", "## Restore an older average", TRAINED),
+    ("client/docs/storage.md", "## Restore an older version", TRAINED),
 ]
 
 
@@ -91,6 +93,23 @@ def test_a_hand_written_ema_and_its_replacement_resume_from_each_other(daemon, t
     assert missing_output("client/docs/migrating.md", "## From a hand-written EMA", capsys.readouterr().out) == []
 
 
+def test_the_subclass_for_rt_detr_has_the_values_and_the_state_of_the_original(daemon, name, monkeypatch):
+    ((_, text),) = examples("client/docs/migrating.md", "## From RT-DETR, D-FINE or DEIM")
+    monkeypatch.setenv("EMAD_SOCKET", daemon.url)
+    names, model = {}, torch.nn.Linear(2, 1)
+    exec(text.replace("run42/net", name), names)  # noqa: S102
+    expected = model.weight.detach().clone()
+    with names["ModelEMA"](model, 0.9, warmups=3).to("cpu") as ema:
+        for step in range(1, 7):
+            torch.nn.init.normal_(model.weight)
+            ema.update(model)
+            decay = 0.9 * (1 - math.exp(-step / 3))
+            expected = expected * decay + (1 - decay) * model.weight.detach()
+            if step == 3:  # as D-FINE does between its two stages
+                ema.load_state_dict({"module": ema.state_dict()["module"], "updates": 3})
+        assert torch.equal(ema.module.weight, expected) and ema.state_dict()["updates"] == 6
+
+
 def test_the_table_of_decays_has_the_lengths_that_the_schedule_gives(client):
     text = (ROOT / "client/docs/quickstart.md").read_text().replace(",", "")
     rows = [map(float, row) for row in re.findall(r"(?m)^\| (\d+)[a-z ]* \| ([\d.]+) \| (\d+) \| (\d+) \|$", text)]
@@ -103,7 +122,7 @@ def test_the_table_of_decays_has_the_lengths_that_the_schedule_gives(client):
 
 
 def test_a_sharded_model_is_read_and_pushed_in_parts(one_process, client):
-    ((_, reads),) = examples("client/docs/distributed.md", "## One node")[1:]
+    ((_, reads),) = examples("client/docs/distributed.md", "## Sharded models")[1:]
     ((_, pushes),) = examples("client/docs/distributed.md", "## Shards without PyTorch")
     model = torch.nn.Linear(2, 4)
     names = {"c": client, "emad": emad, "torch": torch, "model": model, "rank": 0, "world": 1, "step": 1}
@@ -126,9 +145,9 @@ while [ $# -gt 1 ]; do cp -p "$1" "${host%:}"; shift; done
 
 
 @pytest.mark.long
-def test_other_machines_train_and_evaluate_as_the_operator_guide_says(emactl, tmp_path):
+def test_other_machines_train_and_evaluate_as_the_guide_says(emactl, tmp_path):
     """Each machine is a folder here."""
-    texts = [text for _, text in examples("systemd/README.md", "## Connect other machines")]
+    texts = [text for _, text in examples("client/docs/network.md", "## Set up TLS")]
     address = f"127.0.0.1:{free_port()}"
     places = {
         "sudo ": "",

@@ -121,7 +121,7 @@ trainer.add_callback(EMACallback(trainer))
 trainer.train()
 """
     )
-    typed("client/docs/evaluation.md", "### Merge Hugging Face directories", LLAMA + adapter * has_adapter + training)
+    typed("client/docs/merging.md", "## Merge Hugging Face directories", LLAMA + adapter * has_adapter + training)
 
     def load(folder: str) -> dict[str, torch.Tensor]:
         if not has_adapter:

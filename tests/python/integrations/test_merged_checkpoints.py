@@ -71,7 +71,7 @@ def test_lightning_loads_and_resumes_what_the_guides_command_writes(daemon, clie
 
     fit(11)  # the shell puts epoch=10 before epoch=8
     saved = sorted((torch.load(file) for file in glob.glob("epoch=*")), key=lambda one: one["global_step"])
-    _, command = examples("client/docs/evaluation.md", "## Merge checkpoints")[0]
+    _, command = examples("client/docs/merging.md", "## Merge files")[0]
     subprocess.run(command, shell=True, check=True, timeout=WAIT_SECONDS)
     assert_mean(Regression.load_from_checkpoint("merged.ckpt").state_dict(), [one["state_dict"] for one in saved])
     step, weights = fit(12, "merged.ckpt").began

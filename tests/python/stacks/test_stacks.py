@@ -1,4 +1,4 @@
-"""The real torchtitan and megatron-core on the CPU, with the lines of distributed.md. `make check-stacks` runs them.
+"""The real torchtitan and megatron-core on the CPU, with the lines of their guide. `make check-stacks` runs them.
 
 Each case trains without emad, then with it until the job is killed, and resumes. The EMA must be that of the first job,
 which keeps one in the process, bit for bit: in the model, and for another process. So must the raw weights.

@@ -1,4 +1,4 @@
-"""What a daemon must hold under a name, by the rules of the operator guide ("What emad deletes") and the guide to resuming.
+"""What a daemon must hold under a name, by the rules of storage.md ("What emad deletes") and the guide to resuming.
 
 The versions form a tree, whose values are computed here. A run is a path from a root of it. Nothing here knows of the daemon's ids,
 branches or directories: a version is itself, and every push has weights of its own, so that it can be recognized by its values.

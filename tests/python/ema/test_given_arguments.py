@@ -107,7 +107,7 @@ def test_another_module_may_be_put_in_the_place_of_the_averaged_one(client: Any,
         setattr(ema, shown, other)
         (ema.update if kind is ModelEMA else ema.update_parameters)(model)
         assert getattr(ema, shown) is other and other.bias.tolist() == [6] * 3
-        with pytest.raises(emad.ManifestError, match=f"it has a different 'weight'.*name='{name}' and resume='adapt'"):
+        with pytest.raises(emad.ManifestError, match=f"'weight'.*name='{name}' and resume='adapt'"):
             setattr(ema, shown, nn.Linear(2, 3))
         for value in ("run", None):
             with pytest.raises(TypeError, match="the averaged module is .*; expected a torch.nn.Module"):

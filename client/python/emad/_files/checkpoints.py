@@ -516,8 +516,8 @@ def _twice(tensors: Mapping[str, torch.Tensor]) -> str:
     if twins:
         return (
             f"the result may mix raw and EMA weights: all tensors were loaded, but only {len(twins)} of {len(tensors)} "
-            f"have EMA names like '{next(iter(twins.values()))}'. If those are the EMA, save them to a separate file, "
-            "and load that"
+            f"tensors have EMA names like '{next(iter(twins.values()))}'. If those are the EMA, save them to a "
+            "separate file, and load that"
         )
     # Look for a student and its teacher, or an online and a target network.
     attributes, others = _attributes(_unwrapped(tensors), _TEACHER.fullmatch)

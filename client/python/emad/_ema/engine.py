@@ -182,30 +182,40 @@ class Engine:
         """
         self.turns.training_thread, target = threading.get_ident(), modules.as_module(target)
         self.expect_no_update()
-        if not self.pusher.is_recorded() and self._prepare_or_omit(target):
-            # Detect whether Megatron overlaps the parameter all-gather with the forward pass. This is done at the first
-            # update, because the model may not have been wrapped yet when the EMA was constructed.
-            self._gather = self._gather or ParamGather(self.session.source.parameters())
-            self._modes.on_update()
-            self.exporter.before_push()
-            # Check that the data-parallel replicas have equal weights. Skip the check while Megatron's parameter
-            # all-gather is still pending, because the replicas are expected to differ then. is_late() warns about that.
-            if not self._gather.is_late(self.name):
-                self.topology.check.update(self.name, self.updates, self.session.source.replicated, target)
-            if self.pusher.limit_every():
-                self.resumer.announce()
+        if self._prepare_push(target):
             self.pusher.push(loss, metadata, weight)
-            if self.topology.is_first:
-                self.initial_weights.on_update(self.session.record, weight, has_loaded=self.session.has_loaded)
-            # The averaged copy of the model is normally refreshed lazily, when the script reads it. Refresh it now if
-            # such reads cannot be detected, or if a layer merges weights in eval(), as LoRA does. The merge reads the
-            # weights, so it could trigger a refresh when it is only half done.
-            needs_refresh = self.shadow.mirror.module is not None and (self._modes.may_write or not live.is_supported())
-            if needs_refresh:
-                self.pusher.attempt(self.shadow.refresh)
-            # This has to follow the first push of the weights, because the daemon may not have all profiles before.
-            if self._cost_report.take() and self.topology.is_first:
-                self._report_cost()
+            self._follow_up(weight)
+
+    def _prepare_push(self, target: Any) -> bool:
+        """Does what must precede the push of an update, and returns whether to push."""
+        if self.pusher.is_recorded() or not self._prepare_or_omit(target):
+            return False
+        # Detect whether Megatron overlaps the parameter all-gather with the forward pass. This is done at the first
+        # update, because the model may not have been wrapped yet when the EMA was constructed.
+        self._gather = self._gather or ParamGather(self.session.source.parameters())
+        self._modes.on_update()
+        self.exporter.before_push()
+        # Check that the data-parallel replicas have equal weights. Skip the check while Megatron's parameter
+        # all-gather is still pending, because the replicas are expected to differ then. is_late() warns about that.
+        if not self._gather.is_late(self.name):
+            self.topology.check.update(self.name, self.updates, self.session.source.replicated, target)
+        if self.pusher.limit_every():
+            self.resumer.announce()
+        return True
+
+    def _follow_up(self, weight: float) -> None:
+        """Does what must follow the push of an update."""
+        if self.topology.is_first:
+            self.initial_weights.on_update(self.session.record, weight, has_loaded=self.session.has_loaded)
+        # The averaged copy of the model is normally refreshed lazily, when the script reads it. Refresh it now if
+        # such reads cannot be detected, or if a layer merges weights in eval(), as LoRA does. The merge reads the
+        # weights, so it could trigger a refresh when it is only half done.
+        needs_refresh = self.shadow.mirror.module is not None and (self._modes.may_write or not live.is_supported())
+        if needs_refresh:
+            self.pusher.attempt(self.shadow.refresh)
+        # This has to follow the first push of the weights, because the daemon may not have all profiles before.
+        if self._cost_report.take() and self.topology.is_first:
+            self._report_cost()
 
     def expect_no_update(self) -> None:
         """Turns off the warning that the script has forgotten to call update()."""

@@ -1,7 +1,7 @@
 """A training script for slurm_nodes.py: a model that is sharded over the nodes, whose weights all equal the step.
 
 It saves a checkpoint at step 10. The first launch stays at step 20 until a signal kills it, and a later one resumes
-from the checkpoint and trains to step 30. Each launch adds 100 more to the weights, so that its steps can be told apart.
+from the checkpoint and trains to step 30. That launch adds 100 to the weights, so that its steps can be told apart.
 """
 
 import os

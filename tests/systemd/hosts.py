@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
 """
-The guide's section on TLS for other machines, followed to the letter on two of them, in network namespaces: one with the service
+The guide's section on TLS, followed to the letter on two machines in network namespaces: one with the service
 under a systemd of its own (host.sh), and one for trainer and evaluator that shares nothing with it but the cable. What
 stands in the section's blocks is what is run. Exit status 77, with a reason, where there can be no such hosts.
 

@@ -166,7 +166,7 @@ class ModelEMA(ModuleAverage):
 
         Args:
             model: The model, with or without its wrappers.
-            loss: The training loss. With ``guards="loss_max=10"``, for example, an update with a higher loss is refused.
+            loss: The training loss. With ``guards="loss_max=10"``, for example, a higher loss refuses the update.
             metadata: JSON values to store with this version.
             weight: How many updates this call counts as. With a decay it should be about 1, so divide a batch's
                 tokens by their usual number. It must be the same on all ranks.

@@ -1,7 +1,7 @@
 """Keeps the nodes of a DDP job from each storing the same best version in a state directory that they share.
 
-A node's copy of the EMA lists the scores of rank 0's run as its own (see client/run_report.c). So it stores only the
-metrics that rank 0 does not.
+A node's copy of the EMA lists the scores of rank 0's run as its own (see client/runs/run_report.c). So it stores only
+the metrics that rank 0 does not.
 """
 
 from __future__ import annotations

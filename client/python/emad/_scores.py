@@ -71,7 +71,7 @@ def give(
     values = as_floats(scores)
     if not values:
         return {}
-    said = {name: lower.get(name) if isinstance(lower, Mapping) else lower for name in values}
+    said = {name: said_of(name, lower) for name in values}
     known = _known(versions[0]) if None in said.values() else {}
     guessed = [name for name in values if said[name] is None and known is not None and name not in known]
     said.update((name, guess_lower(name)) for name in guessed)
@@ -79,6 +79,11 @@ def give(
     announce([name for name in guessed if name in kept[0]], "lower={NAME: True or False}")
     remembered = {name: metric["lower"] for name, metric in (known or {}).items()}
     return {name: remembered.get(name) if said[name] is None else said[name] for name in values if name in kept[0]}
+
+
+def said_of(name: str, lower: Lower) -> bool | None:
+    """Returns what the argument `lower` says about one metric."""
+    return lower.get(name) if isinstance(lower, Mapping) else lower
 
 
 def give_again(

@@ -85,6 +85,8 @@ def draw_hand_overs(draw, launches):
             launch.scores = {at: loss for at, loss in launch.scores.items() if at < step}
             launch.scores[step] = draw.random() / draw.choice([1, 10])
             launch.written.pop(step, None)
+            if not launch.first and len(launch.scores) == 1 and step > 4:
+                launch.scores[4] = draw.random()  # A run that is killed before its first write loses its snapshots.
             nodes = range(len(launch.hosts))
             launch.hands_over, launch.stalled = [step], draw.choice([nodes, [draw.choice(nodes)]])
 
@@ -123,7 +125,9 @@ def play(directory, disks, launches):
         reports = cluster.launch(launch)
         print(*(f"    {rank}: {line}\n" for rank, one in enumerate(reports) for line in one["logged"]), sep="", end="")
         assert [one["warned"] for one in reports] == [[]] * len(reports)
-        assert reports[0]["name"] == NAME and len({one["header"] for one in reports}) == 1
+        # Any rank's header may be saved. Each lists the scores that its own daemon has not written yet.
+        headers = [{**json.loads(one["header"] or "{}"), "scores": None} for one in reports]
+        assert reports[0]["name"] == NAME and headers == headers[:1] * len(reports)
         if launch.first and disks != "local":
             assert sum("earlier scores" in line for one in reports for line in one["logged"]) == (disks == "empty")
     whole = uninterrupted(launches)
@@ -238,6 +242,14 @@ def test_one_node_is_killed_while_it_writes_the_best_version(tmp_path, disks, op
     killed = Launch("ab", 0, 16, saves=[16], scores={8: 2, 16: 1}, hands_over=[16], stalled=[1], is_killed=True)
     killed.before_close = requeued_rank.wait_on_node_0
     play(tmp_path, disks, [replace(one, options=options) for one in (killed, Launch("ab", 16, 24))])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("disks", ["home", "local"])
+def test_every_node_of_a_ddp_job_lists_the_scores_that_rank_0_has_not_written(tmp_path, disks):
+    killed = Launch("ab", 0, 8, "ddp", scores={4: 2, 8: 1}, hands_over=[8], stalled=[0], is_killed=True)
+    for report in Cluster(tmp_path, disks).launch(replace(killed, options={"posthoc": 100})):
+        assert json.loads(json.loads(report["header"])["scores"])["validations"][-1][:3] == [8, "ema", {"loss": 1}]
 
 
 @pytest.mark.long

@@ -7,18 +7,20 @@ that the last of them has scored.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import math
 import os
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from .. import _scores
 from .._base.abi import CScore
 from .._calls import unwritten
-from .._errors import NoModelError
+from .._errors import Error, NoModelError
 from .._group.copies import name_of_run
 from .._models.optimizers import weakly
+from .._ranks.node_boxes import MARK
 from .._view import View, versions_of
 from .._warn import MetricWarning, warn
 from .callbacks import training_goes_on
@@ -69,6 +71,7 @@ class BackgroundScores:
         self._is_awaited = True  # Whether wait() has run since the last validation.
         self._is_loaded = False  # Whether restore() is due. This is equal on all ranks of a sharded model.
         self._header: Header | None = None  # The loaded header, if it lists scores.
+        self._was_in_launch = False  # Whether this node's stored run is of the launch that has saved that header.
 
     @property
     def _is_copy(self) -> bool:
@@ -81,25 +84,31 @@ class BackgroundScores:
         plan = self._session.topology.plan
         return 1 if plan is None else plan.node_count
 
-    def hand_over(self, view: View, values: Mapping[str, float], lower: _scores.Lower) -> None:
-        """Returns once the daemon lists the scores of the view's version."""
+    def hand_over(self, view: View, values: Mapping[str, float], own: Collection[str], lower: _scores.Lower) -> None:
+        """Returns once the daemon lists the scores of the view's version. Only the metrics in `own` are sent."""
         session, is_copy = self._session, self._is_copy
         if self._validations:
             self._warn_if_lost(self._table())
-        self._note(view.step, view.profile, values, _scores.give(versions_of(view), values, lower, waits=False))
+        sent = _scores.give(versions_of(view), {name: values[name] for name in own}, lower, waits=False)
+        # torch.distributed.checkpoint saves the header of any rank, so a copy also lists what it leaves to rank 0.
+        left = {name: _scores.said_of(name, lower) for name in values.keys() - own}
+        self._note(view.step, view.profile, values, {**left, **sent})
         if is_copy or session.topology.has_other_nodes:
             size = 4 * sum(one.numel() for one in session.source.parameters())
             unwritten.expect(session.name, view.step, size, is_copy, weakly(self.wait))
 
     def wait(self) -> None:
         """Returns once the scores that were handed over are on disk, or after a warning that they are not."""
-        if self._is_awaited or self._session.is_closed or os.getpid() != self._process:
+        has_run = self._session.record.is_own and not self._session.is_closed
+        if self._is_awaited or not has_run or os.getpid() != self._process:
             return
         self._is_awaited = True
         with training_goes_on("the scores of the last validation may not be on disk"):
             # Scores wait a minute for a daemon that is gone, but one that restarts has lost or stored these by itself.
             self._session.client.ping()
             self._warn_if_lost(table := self._table())
+            if self._is_copy:  # Repeating a score of rank 0 would store its version a second time.
+                table = (self._session.show() or {}).get("scores", {})
             latest = _validations_at(table, self._validations[-1].step) if self._validations else []
             # The daemon answers a score once all that it has is on disk, also if the score says nothing new.
             for step, profile, values, _ in latest[:1]:
@@ -112,11 +121,11 @@ class BackgroundScores:
         if not (self._validations and shown.get("checkpoint")):
             return ""
         self._warn_if_lost(shown["scores"])
-        written, node_count = shown["checkpoint"]["step"], self._node_count
-        latest = self._validations[-_LISTED_FOR_OTHER_NODES:] if node_count > 1 else []
+        written, has_other_disks = shown["checkpoint"]["step"], "lineage" in shown["attributes"].get(MARK, {})
+        latest = self._validations[-_LISTED_FOR_OTHER_NODES:] if has_other_disks else []
         # A checkpoint of the scored step itself may have begun before the score came.
         listed = [one for one in self._validations if written is None or one.step >= written or one in latest]
-        return json.dumps(_Saved(listed, written is not None, node_count)._asdict()) if listed else ""
+        return json.dumps(_Saved(listed, written is not None, self._node_count)._asdict()) if listed else ""
 
     def on_load(self, header: Header | None) -> None:
         """Called when the script loads a state. The scores that it lists replace those that were handed over."""
@@ -125,6 +134,10 @@ class BackgroundScores:
         unwritten.forget(session.name)
         self._validations, self._is_awaited, self._is_loaded = [], True, True
         self._header = header if header and header.scores and is_same_name and not self._is_copy else None
+        self._was_in_launch = False
+        if self._header is not None and self._header.spans_nodes:
+            with contextlib.suppress(Error):  # The next update reports a daemon that is away.
+                self._was_in_launch = session.stored_mark()[0].get("lineage") == self._header.lineage
 
     def is_restore_needed(self) -> bool:
         """Whether the stored run ends before a validation that the loaded state lists. This is a collective."""
@@ -165,7 +178,8 @@ class BackgroundScores:
         def send() -> list[int]:
             origin = (session.history().get("run") or {}).get("origin")
             # A node that is new to the job has none of its earlier scores, and has lost none.
-            if topology.rank > 0 or (topology.plan is not None and not _continues(header, saved, [origin])):
+            was_in_job = self._was_in_launch or origin in header.origins or not saved.is_run_on_disk
+            if topology.rank > 0 or not was_in_job:
                 return []
             table = self._table()
             missing = (one.missing_in(table) for one in earlier)
@@ -222,7 +236,9 @@ class BackgroundScores:
 
     def _warn_if_lost(self, table: Table) -> None:
         """Reports the scores that the daemon no longer has. Their versions are gone too, so they stay lost."""
-        lost = []
+        lost: list[int] = []
+        if self._is_copy:  # Rank 0's scores appear in this table only when they are written.
+            return
         while self._validations and self._validations[-1].is_after(table):
             lost.append(self._validations.pop().step)
         if lost:

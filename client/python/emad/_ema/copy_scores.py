@@ -37,20 +37,20 @@ class CopyScores:
         else:
             yield self._await_rank_0(view, _scores.as_floats(scores)) if mark and mark.get("copy") else scores
 
-    def to_hand_over(self, view: View, scores: Mapping[str, Any]) -> Mapping[str, float]:
-        """Returns the scores of `view` that this rank has to hand over. It waits for nobody's disk."""
-        topology, scores = self._session.topology, _scores.as_floats(scores)
+    def to_hand_over(self, view: View, scores: Mapping[str, float]) -> list[str]:
+        """Returns the metrics of `view` that this rank has to hand over. It waits for nobody's disk."""
+        topology = self._session.topology
         replicas, mark = topology.replicas, mark_of(view)
         if replicas is not None and mark and topology.is_first:
             replicas.announce_scores(view.step, [f"{view.profile}/{name}" for name in scores])
         if replicas is None or topology.is_first or not mark.get("copy"):
-            return scores
+            return list(scores)
         deadline = time.monotonic() + (_LATE_SECONDS if scores.keys() - self._own else 0.0)
         while not replicas.has_scored(view.step) and time.monotonic() < deadline:
             time.sleep(_STORE_POLL_SECONDS)
         missing = {name for name in scores if not replicas.has_scored(view.step, f"{view.profile}/{name}")}
         self._own = (self._own - scores.keys()) | missing
-        return {name: value for name, value in scores.items() if name in missing}
+        return [name for name in scores if name in missing]
 
     def _await_rank_0(self, view: View, scores: Mapping[str, float]) -> dict[str, float]:
         """Returns the scores that rank 0 does not store. The others can be read when this returns."""

@@ -25,6 +25,7 @@ from .._group import together
 from .._group.copies import await_step, name_of_run
 from .._ranks.node_boxes import MARK, box_of
 from .._ranks.patience import Patience
+from .._scores import as_floats
 from .._tensors import served_name, served_number
 from .._warn import DaemonWarning, warn
 from .background_scores import BackgroundScores
@@ -194,7 +195,8 @@ class Reader:
                     if own:
                         view.score(own, lower=lower)
             else:
-                self.background_scores.hand_over(view, self._copy_scores.to_hand_over(view, scores), lower)
+                values = as_floats(scores)
+                self.background_scores.hand_over(view, values, self._copy_scores.to_hand_over(view, values), lower)
             return view.step
 
     def _locate(self) -> Location:

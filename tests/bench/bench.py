@@ -44,11 +44,13 @@ import rows_teacher  # noqa: E402
 import rows_tensors  # noqa: E402
 import rows_trainer  # noqa: E402
 import rows_updates  # noqa: E402
+import rows_whole_run  # noqa: E402
 from stand import Daemon, Row  # noqa: E402
 
 GROUPS: Dict[str, Callable[[bool], List[Row]]] = {
     "steps": rows_steps.rows,
     "lightning": rows_lightning.rows,
+    "run": rows_whole_run.rows,
     "trainer": rows_trainer.rows,
     "teacher": rows_teacher.rows,
     "tensors": rows_tensors.rows,
@@ -71,7 +73,7 @@ GROUPS: Dict[str, Callable[[bool], List[Row]]] = {
 
 TITLES = {
     "steps": "Whole training steps", "trainer": "What a training step pays", "host": "Host memory",
-    "lightning": "Whole training steps under Lightning",
+    "lightning": "Whole training steps under Lightning", "run": "A whole run under Lightning",
     "teacher": "A training that needs the average in each step", "tensors": "Processor time with many tensors",
     "throughput": "Updates", "visible": "Until readers see it",
     "checkpoints": "Checkpoints", "views": "Views", "recovery": "Starts", "memory": "Memory", "fair": "Several models",
@@ -79,7 +81,7 @@ TITLES = {
     "flat": "By size", "ranks": "Processor time of sharded models",
     "publish": "Averages for inference engines", "requests": "Requests", "network": "Network", "http": "HTTP",
 }  # fmt: skip
-IN_FULL = ("host",)  # groups whose rows without a goal are on the page, too
+IN_FULL = ("run", "host")  # groups whose rows without a goal are on the page, too
 RESULTS = ROOT / "tests" / "bench" / "RESULTS.md"
 MARKS = ("<!-- measured: begin -->\n", "<!-- measured: end -->\n")
 SECTION = re.compile(r"^\| \*\*(.+?)\*\* .*\n((?:\| [^*].*\n)*)", re.MULTILINE)  # a group's title on the page, and its rows

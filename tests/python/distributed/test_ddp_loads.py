@@ -102,7 +102,7 @@ def share_one_state(way, start):
         job.update(8)
         job.ema.flush()
     elif way == "ModelEMA":
-        assert not job.ema._engine.resumer._is_own_copy
+        assert not job.ema._engine.resumer._role._last.is_own_copy
     dist.barrier()
     torch.testing.assert_close(job.read(), (saved["b"][1] + 8) / 2)
     job.close()

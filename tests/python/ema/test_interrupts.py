@@ -33,7 +33,7 @@ from emad._push.writes import Writes
 PACKAGE = os.path.dirname(emad.__file__)
 # These own an EMA's state, so that it matters in the middle of which change a line of theirs runs.
 OWNERS = {f"_ema/{part}.py" for part in ("engine", "pusher", "session", "shadow")}
-OWNERS |= {f"_ema/resume/{part}.py" for part in ("keeper", "names", "opener", "peeker", "pending", "resumer")}
+OWNERS |= {f"_ema/resume/{part}.py" for part in ("names", "opener", "owner", "resumer")}
 SLOW = {"slow": "constant:decay=0.95"}
 
 pytestmark = [pytest.mark.sweep, pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")]

@@ -67,7 +67,8 @@ class Pusher:
         # later. An entry is True if the weights were refused, and False if the update failed for another reason.
         self._early: list[bool] = []
         self.are_attributes_unsent = False
-        self._phase = phase_of(options.own_schedule, self.every.value)
+        self.offset = phase_of(options.own_schedule, self.every.value)
+        """The value of `update % every` at which the weights are copied."""
         # A ParameterSource holds weak references, so its tensors must not be kept alive between updates.
         self._may_keep = not isinstance(session.source, ParameterSource)
         self._stopwatch = Stopwatch()
@@ -78,7 +79,7 @@ class Pusher:
 
     def step_of(self, updates: int) -> int:
         """Returns the last step at which the weights were due to be copied, after `updates` updates."""
-        return max(0, updates - (updates - self._phase) % self.every.value)
+        return max(0, updates - (updates - self.offset) % self.every.value)
 
     def prepare(self) -> None:
         """Sets up the copies from a GPU ahead of the first update."""
@@ -132,8 +133,8 @@ class Pusher:
             session.registered().omit(max(1, before.updates), is_refused)
         enclosure = None if loss is None and metadata is None else enclosure_of(loss, metadata)
         every = self.every.value
-        is_due = (count.updates - count.extra - self._phase) // every != (
-            before.updates - before.extra - self._phase
+        is_due = (count.updates - count.extra - self.offset) // every != (
+            before.updates - before.extra - self.offset
         ) // every
         if not is_due:  # Skip the copy. To make up for it, the next copy counts as several updates.
             session.commit(count=count)

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from .._errors import Error
 from .resume.decision import Mismatch
+from .resume.reading import Reading
 from .state import Count
 
 
@@ -80,6 +81,8 @@ class Record(NamedTuple):
 
     A rollback gives a run a new current id. Its original id is the one that it was created with, and never changes.
     """
+    reading: Reading = Reading()
+    """What a read returns. It may hold a copy of the model, so do not keep a record for long."""
 
     @property
     def is_undecided(self) -> bool:

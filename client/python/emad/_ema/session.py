@@ -125,7 +125,11 @@ class Session:
 
     def commit(self, **changes: Any) -> None:
         """Changes fields of the record atomically."""
-        before, record = self.record.phase, self.record._replace(**changes)
+        self.apply(Record._replace, **changes)
+
+    def apply(self, event: Callable[..., Record], *arguments: Any, **keywords: Any) -> None:
+        """Commits the record that `event`, a pure function of resume/events.py, makes of the current one."""
+        before, record = self.record.phase, event(self.record, *arguments, **keywords)
         assert record.phase is before or record.phase in NEXT_PHASES[before], f"from {before} to {record.phase}"
         self.record = record
         self.source.name = self.record.name
@@ -136,9 +140,9 @@ class Session:
 
     def commit_push(self, count: Count) -> None:
         """A faster equivalent of commit(count=count, pushed_step=count.updates), for the update path."""
-        name, schedule, specification, _, phase, _, generation, mismatch, refusal, ids = self.record
+        name, schedule, specification, _, phase, _, generation, mismatch, refusal, ids, reading = self.record
         self.record = Record(
-            name, schedule, specification, count, phase, count.updates, generation, mismatch, refusal, ids
+            name, schedule, specification, count, phase, count.updates, generation, mismatch, refusal, ids, reading
         )
 
     def reconfigure(self, schedule: Schedule | None, register: Callable[[], None]) -> None:
@@ -148,7 +152,8 @@ class Session:
         to send the new schedule to the daemon, which it postpones while it is undecided whether the job resumes the
         stored run. If the new schedule is invalid or cannot be sent, the previous one stays in effect.
         """
-        before = self.record
+        # A load may free the record's copy of the EMA, so do not keep that.
+        before = Record(*self.record[:-1])
         if schedule is None or (schedule.specification, schedule.marked) == (
             before.specification,
             before.schedule.marked,

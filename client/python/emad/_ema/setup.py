@@ -29,6 +29,8 @@ from .options import Options
 from .pusher import Pusher
 from .reader import Reader
 from .record import Schedule
+from .resume.opener import Opener
+from .resume.owner import Owner
 from .resume.replicas import Follower, Leader
 from .resume.resumer import Resumer
 from .session import Session, names_in
@@ -246,15 +248,12 @@ def _replica_group(source: WeightSource, options: Options, setup: Setup) -> Any:
 
 
 def resumer_of(session: Session, pusher: Pusher, reader: Reader, setup: Setup) -> Resumer:
-    replicas, facts = (
-        session.topology.replicas,
-        {"has_own_function": setup.has_own_function, "is_callback": setup.is_callback},
-    )
-    if replicas is None:
-        return Resumer(session, pusher, reader, **facts)
-    note = None if replicas.is_first else replicas.first_note(session.client)
-    if note is not None:
-        return Follower(session, pusher, reader, replicas, note)
-    if replicas.elsewhere is not None:
+    replicas = session.topology.replicas
+    note = None if replicas is None or replicas.is_first else replicas.first_note(session.client)
+    if replicas is not None and replicas.elsewhere is not None:
         session.commit(name=replicas.name_on_this_node(session.client, replicas.elsewhere[0].model))
-    return Leader(session, pusher, reader, replicas, **facts)
+    opener = Opener(session, pusher, reader, has_own_function=setup.has_own_function, is_callback=setup.is_callback)
+    parts = session, pusher, reader, opener
+    if replicas is None:
+        return Resumer(*parts, Owner(*parts))
+    return Resumer(*parts, Leader(*parts, replicas) if note is None else Follower(*parts, replicas, note))

@@ -1,9 +1,10 @@
 """Decides whether to resume, roll back or replace the stored run when a job starts or loads a checkpoint.
 
-    resumer     drives the process; replicas.py extends it for DDP, and handover.py for two EMAs with one name
-    peeker      chooses what a read returns before the decision
-    keeper      keeps a loaded state private until then
-    opener      gets the decision and has it applied; pending.py has the state that these three share
+    resumer     receives the script's calls; handover.py does so for two EMAs with one name
+    reading     says what a read returns, and events.py has the pure functions that change it
+    owner       is the role of a process that changes the run; replicas.py has those under DDP
+    replica     is the pure state machine of a DDP replica
+    opener      gets the decision and has it applied
     script      observes what the script loads, and the weights with which training begins
     runs        queries the runs that the daemon stores under the name; nodes.py combines those of several daemons
     decision    chooses an action, with pure functions

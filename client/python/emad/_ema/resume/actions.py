@@ -19,7 +19,7 @@ from ..record import Phase
 from ..session import Seed, Session
 from ..source import Tensors
 from ..state import Count, Header, Incoming
-from . import runs
+from . import events, runs
 from .decision import Action, Decision, Facts, Reason
 from .messages import OTHER_TENSORS, of_loss, rollback_command
 
@@ -140,7 +140,7 @@ class Actions:
         has_ids = session.record.phase is Phase.FRESH and action is not Action.START_NEW
         ids = session.record.ids if has_ids else self._ids(is_new)
         self.is_created, self.shards = False, None
-        session.commit_values(count=count, phase=Phase.OPEN, ids=ids)
+        session.apply(events.on_open, count=count, ids=ids)
         return inexact
 
     def reseed(self, profiles: Mapping[str, Tensors]) -> None:

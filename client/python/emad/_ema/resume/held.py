@@ -10,7 +10,7 @@ import functools
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from operator import sub
-from typing import Any, NamedTuple, Optional
+from typing import Any, NamedTuple, Optional, cast
 
 import torch
 
@@ -87,8 +87,9 @@ class Held(NamedTuple):
         header = header and replace(header, profile=main, every=every)
         return State(values, session.record.count.updates, self.state.calls, header, others)
 
-    def at(self, updates: int, step: int) -> Held:
-        return self._replace(state=replace(self.state, updates=updates, calls=None, header=None), step=step)
+    def at(self, step: int, updates: int | None = None) -> Held:
+        state = self.state if updates is None else replace(self.state, updates=updates, calls=None, header=None)
+        return self._replace(state=state, step=step)
 
     def completed(self, session: Session, run: Run) -> Held:
         """Returns this copy with its missing profiles filled in from `run` at the same step. All ranks must call this.
@@ -123,6 +124,11 @@ class Held(NamedTuple):
 
     def _profiles(self, session: Session) -> list[str]:
         return list({**session.profiles(rules=()), **self.views})
+
+
+def of(session: Session) -> Held | None:
+    """Returns the copy that reads return instead of the daemon's values, if there is one."""
+    return cast(Optional[Held], session.record.reading.copy)
 
 
 def of_state(session: Session, state: Incoming, step: int) -> Held:

@@ -36,6 +36,7 @@ from .decision import (
     has_weights_after,
     is_identified,
 )
+from .reading import Reading
 from .script import Observation, Script, exchange
 
 _log = logging.getLogger("emad")
@@ -47,6 +48,8 @@ class Inquiry:
     def __init__(self, session: Session, pusher: Pusher, actions: Actions, **facts: Any) -> None:
         self._session, self._pusher, self._actions, options = session, pusher, actions, session.options
         facts.update(resume=options.resume, rewind=options.rewind, updates=options.updates)
+        self.script = Script(session)
+        """It is replaced when a state is loaded, and when the run is opened."""
         self.opening = Facts("construction", Run(0), is_sharded=session.topology.plan is not None, **facts)
         """The facts that were known when the EMA was constructed: the options, and the step of the stored run."""
         self.first = Decision(Action.WAIT, Reason.UNDECIDED)
@@ -55,7 +58,7 @@ class Inquiry:
         # its optimizer, so a pipeline stage whose parameters are all frozen cannot.
         self._all_see_loads = False
 
-    def decide_at_construction(self, script: Script) -> bool:
+    def decide_at_construction(self) -> bool:
         """Makes the initial resume decision, and stores it in `self.first`.
 
         Returns whether the job could still resume an archived run: the constructor has just created a new run, the name
@@ -71,7 +74,7 @@ class Inquiry:
             *topology.gather("check whether the daemon already has a run of this name", mine)
         )
         self._actions.is_created, self._all_see_loads = all(are_created), all(see_loads)
-        facts = self._facts("construction", script, exchange(session, Observation(*script.optimizer())))
+        facts = self._facts("construction", exchange(session, Observation(*self.script.optimizer())), Reading())
         step = None if trainer is None or all(are_created) else trainer.last_step
         step = step if facts.common_step is None else facts.common_step
         # The EMA's update count depends on whether the model's weights match the stored run. Comparing them is a
@@ -84,6 +87,11 @@ class Inquiry:
         self.opening, self.first = replace(self.opening, current=Run(facts.current.step)), self.decide(facts)
         return any(have_archives)
 
+    def watch_script(self) -> None:
+        """Call it at the end of the constructor. It copies the weights if a new run may have to start from them."""
+        is_continued = self._session.options.resume in ("auto", "must", "adapt") and self.first.action is Action.WAIT
+        self.script.watch(copies=self._session.record.phase is Phase.PENDING and not is_continued)
+
     def decide(self, facts: Facts) -> Decision:
         """Returns the decision for these facts, and logs both at DEBUG level. This is not a collective."""
         decision = decide(facts)
@@ -91,14 +99,15 @@ class Inquiry:
         _log.debug(text, self._session.name, decision.action.name, decision.reason.name, decision.updates, facts)
         return decision
 
-    def observe_job(self, script: Script) -> Observation:
+    def observe_job(self, reading: Reading) -> Observation:
         """Returns what the script has done so far, such as optimizer steps and loads, combined over all ranks.
 
         If the name had no stored run, only a checkpoint load matters. So if every rank is able to detect a load and
         this rank has seen none, the collective is skipped and this rank's own observation is returned.
         """
-        mine = script.observe()
-        is_new_name = self._session.record.phase is Phase.FRESH and script.state is None
+        script = self.script
+        mine = script.observe()._replace(is_assigned=reading.assigned is not None)
+        is_new_name = self._session.record.phase is Phase.FRESH and reading.state is None
         skips_collective = (
             is_new_name and self.opening.is_sharded and self._all_see_loads and not script.has_seen_load(mine)
         )
@@ -106,26 +115,24 @@ class Inquiry:
             return mine._replace(is_loaded_late=False)
         return exchange(self._session, mine)
 
-    def is_loaded_late(self, script: Script) -> bool:
+    def is_loaded_late(self) -> bool:
         """Whether the script has loaded a checkpoint since the EMA was constructed.
 
         This is called when the script reads the EMA before its first update, and the name had no stored run. Usually
         each rank answers for itself. If all ranks must read the EMA together anyway (several nodes, FSDP1 or ZeRO-3)
         and they have detected a load, they agree on the answer in a collective.
         """
-        topology, mine = self._session.topology, script.observe()
+        topology, script, mine = self._session.topology, self.script, self.script.observe()
         reads_together = topology.plan is not None and (topology.has_other_nodes or topology.plan.has_ranges)
         if not reads_together:
             return mine.is_loaded_late
         return self._all_see_loads and script.has_seen_load(mine) and exchange(self._session, mine).is_loaded_late
 
-    def facts(
-        self, occasion: Occasion, script: Script, job: Observation, state: Incoming | None
-    ) -> tuple[Facts, Tensors]:
-        """Returns the current facts, and the weights with which training begins."""
-        session, weights = self._session, script.first_weights()
+    def facts(self, occasion: Occasion, job: Observation, reading: Reading) -> tuple[Facts, Tensors]:
+        """Returns the facts if the script has given `reading` to the EMA, and the weights that training begins with."""
+        session, script, state, weights = self._session, self.script, reading.state, self.script.first_weights()
         loaded = None if state is None else self._loaded(state, script.has_read_state)
-        known = replace(self._facts(occasion, script, job, state), loaded=loaded)
+        known = replace(self._facts(occasion, job, reading), loaded=loaded)
         if session.record.phase is Phase.FRESH:
             return replace(known, current=Run(0, is_created=True)), weights
         facts = runs.survey(session, known, state, weights, script.first)
@@ -156,14 +163,14 @@ class Inquiry:
             return False
         return has_16_bits(boxes_in(state.profiles[options.profile]), boxes_in(session.source.named()))
 
-    def expected(self, script: Script) -> Decision:
+    def expected(self) -> Decision:
         """Predicts the resume decision without a collective.
 
         This is needed when only one rank reads the update count, saves the EMA or scores it. The prediction is the
         decision made at construction, unless the script has loaded weights since. Comparing those weights with the
         stored steps would take a collective, so they are assumed to match none.
         """
-        mine, opening = script.observe(), self.opening
+        mine, opening = self.script.observe(), self.opening
         is_fresh = mine.optimizer == "fresh"
         has_changed = mine.is_written or (mine.has_stepped and is_fresh)
         keeps_first_decision = opening.is_asked or not opening.current.step or not has_changed
@@ -176,18 +183,18 @@ class Inquiry:
         run = Run(opening.current.step, resembles=resembles)
         return self.decide(Facts("peek", run, optimizer="fresh" if is_fresh else "stepped"))
 
-    def surely_starts_new(self, script: Script) -> bool:
+    def surely_starts_new(self) -> bool:
         """Whether it is certain that the job will start a new run instead of resuming one. This is not a collective.
 
         It returns False if the answer depends on comparing the weights with the stored run, which takes all ranks.
         """
-        mine = script.observe()
+        mine = self.script.observe()
         is_unchanged = not (mine.has_other_values or mine.is_optimizer_loaded)
         is_sure = self.opening.is_asked or not self.opening.current.step or is_unchanged
-        return is_sure and self.expected(script).action is Action.WAIT_NEW
+        return is_sure and self.expected().action is Action.WAIT_NEW
 
-    def _facts(self, occasion: Occasion, script: Script, job: Observation, state: Incoming | None = None) -> Facts:
-        session, shards = self._session, self._actions.shards
+    def _facts(self, occasion: Occasion, job: Observation, reading: Reading) -> Facts:
+        session, shards, state = self._session, self._actions.shards, reading.state
         has_loaded_weights = job.has_other_values and not self._is_step_unseen(job)
         is_training = job.is_updated or job.has_stepped or job.is_assigned or session.has_optimizer
         may_load_weights = state is not None and job.may_load_weights and not job.is_updated
@@ -196,13 +203,13 @@ class Inquiry:
             occasion=occasion,
             mismatch=session.record.mismatch,
             resume="never" if session.is_unnamed and state is None else session.options.resume,
-            assigned=script.assigned,
+            assigned=reading.assigned,
             every=self._pusher.every.value,
             is_every_auto=self._pusher.every.is_auto,
             optimizer=job.optimizer,
             optimizer_steps=job.optimizer_steps,
             is_training=is_training,
-            is_edited=script.is_edited,
+            is_edited=self.script.is_edited,
             is_moved=shards is not None and session.record.mismatch == "layout",
             loss="" if shards is None else shards.loss,
             common_step=None if shards is None else shards.step,

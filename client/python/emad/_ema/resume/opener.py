@@ -3,48 +3,40 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable
 from dataclasses import replace
 
 from ..._errors import Error
 from ..._models.replaced import warn_if_kept
-from ..._warn import ResumeWarning, warn
+from ..._warn import Deferred, ResumeWarning, warn
 from ..pusher import Pusher
 from ..reader import Reader
 from ..record import Phase
 from ..session import Session
 from ..source import Tensors
-from ..state import Incoming
-from . import messages, names, runs
+from ..state import Count, Incoming
+from . import events, messages, names, runs
 from .actions import Actions
-from .decision import (
-    Action,
-    Decision,
-    Facts,
-    Occasion,
-    Reason,
-    Run,
-    starts_from_constructor,
-)
+from .decision import Action, Decision, Facts, Occasion, Reason, Run, starts_from_constructor
 from .inquiry import Inquiry
-from .pending import Pending
+from .reading import Reading, counted
+from .script import Script
 from .undo import Undo
 
 
 class Opener:
-    def __init__(
-        self,
-        session: Session,
-        pusher: Pusher,
-        reader: Reader,
-        pending: Pending,
-        announce: Callable[[], None],
-        **facts: bool,
-    ) -> None:
-        """`announce` sends the EMA's status to the other DDP replicas."""
-        self._session, self._pusher, self._reader, self._pending = session, pusher, reader, pending
-        self.actions, self.undo, self.announce = Actions(session, pusher, reader), Undo(session), announce
-        self.inquiry = Inquiry(session, pusher, self.actions, is_rerun=pending.use.is_trained, **facts)
+    def __init__(self, session: Session, pusher: Pusher, reader: Reader, **facts: bool) -> None:
+        """`facts` are the fields of Facts that depend on the adapter, such as `is_callback`."""
+        self._session, self._pusher, self._reader = session, pusher, reader
+        self.actions, self.undo, self.use = Actions(session, pusher, reader), Undo(session), names.use_of(session.name)
+        self.inquiry = Inquiry(session, pusher, self.actions, is_rerun=self.use.is_trained, **facts)
+        # Warns that a read before the first update may have returned the wrong values. The warning is deferred,
+        # because such a read can be harmless: `ema.ema.load_state_dict(...)` accesses the EMA only to overwrite it.
+        self.read_warning = Deferred()
+
+    def facts(self, occasion: Occasion, state: Incoming | None) -> Facts:
+        """Returns the facts for a decision in which `state` is the loaded one. All ranks must call it."""
+        reading = self._session.record.reading
+        return self.inquiry.facts(occasion, self.inquiry.observe_job(reading), reading._replace(state=state))[0]
 
     def has_run(self) -> bool:
         """Whether the daemon may have a run under this name that would be overwritten by sending it a loaded state."""
@@ -56,9 +48,7 @@ class Opener:
     def preview(self, occasion: Occasion, state: Incoming | None) -> tuple[Facts, Decision]:
         """Returns the facts and the decision that opening the run would lead to. All ranks must call it."""
         self.actions.rejoin_if_lost()
-        facts = self.inquiry.facts(
-            occasion, self._pending.script, self.inquiry.observe_job(self._pending.script), state
-        )[0]
+        facts = self.facts(occasion, state)
         decision = self.inquiry.decide(facts)
         # ADAPT means that the stored run has other dtypes or another sharding than the model. The two cannot be
         # compared like that, so convert the run and decide again. For an unsharded model, open() has already done so.
@@ -71,6 +61,14 @@ class Opener:
             facts = replace(runs.as_if_restored(self._session, facts, decision.run), occasion="use")
         return facts, self.inquiry.decide(facts)
 
+    def count_for_read(self, facts: Facts, decision: Decision) -> Count:
+        """Returns the count that a read shows before `decision` is applied, and defers a warning if that is a guess."""
+        is_resumed = decision.action not in (Action.WAIT_NEW, Action.START_NEW) and decision.updates > 0
+        is_warned = is_resumed and self._session.topology.is_first
+        if is_warned and (text := messages.of_read(facts, decision)):
+            self.read_warning.defer(f"'{self._session.name}': {text}", ResumeWarning)
+        return Count(decision.updates, uncounted=self.actions.uncounted() if is_resumed else 0)
+
     def open_run(self, cause: str = "", is_provisional: bool = False) -> None:
         """Decides on the run and opens it. If `cause` is "edited" or "scored", a warning names it as the trigger."""
         phase = self._session.record.phase
@@ -79,37 +77,28 @@ class Opener:
             if not has_name:
                 self.take_new_name()
             elif phase is Phase.LOADED:
-                self._session.topology.finish(lambda: self.resolve(cause, is_provisional))
+                self._session.topology.finish(lambda: self.resolve(None, cause, is_provisional))
             else:
-                self.resolve(cause, is_provisional)
+                self.resolve(None, cause, is_provisional)
 
-    def resolve_with(self, state: Incoming) -> None:
-        script, before = self._pending.script, (self._pending.script.state, self._pending.script.assigned)
-        try:
-            script.state, script.assigned = state, None
-            self.resolve()
-        except BaseException:
-            script.state, script.assigned = before
-            raise
-
-    def resolve(self, cause: str = "", is_provisional: bool = False) -> None:
+    def resolve(self, given: Incoming | None = None, cause: str = "", is_provisional: bool = False) -> None:
         """Decides whether to continue, roll back or replace the stored run, and applies that decision.
 
         Some actions are only a first step, such as restoring an archived run or converting a run's dtypes. After each
-        of those, the decision is made again.
+        of those, the decision is made again. A `given` state takes the place of what the script has loaded or assigned.
         """
-        session, script, state = self._session, self._pending.script, self._pending.script.state
+        session, script = self._session, self.inquiry.script
+        state, assigned = (given, None) if given else (session.record.reading.state, session.record.reading.assigned)
         # On a retry after Ctrl-C, the first attempt may already have opened the run.
-        if self._session.record.phase is Phase.OPEN and state is None:
+        if session.record.phase is Phase.OPEN and state is None:
             return
-        takes_assigned_count = state is not None and state.updates is None and script.assigned is not None
-        if state is not None and takes_assigned_count:
-            state = replace(state, updates=script.assigned)
+        reading = Reading(state=state and counted(state, assigned), assigned=assigned)
+        state = reading.state
         with self.undo.holding():
             self.actions.rejoin_if_lost()
-            job, may_bring_back, rollback = self.inquiry.observe_job(script), True, None
+            job, may_bring_back, rollback = self.inquiry.observe_job(reading), True, None
             while True:
-                facts, weights = self.inquiry.facts("use", script, job, state)
+                facts, weights = self.inquiry.facts("use", job, reading)
                 facts = facts if may_bring_back else replace(facts, archived=())
                 decision = self.inquiry.decide(facts)
                 self.undo.begin(is_provisional)
@@ -120,8 +109,8 @@ class Opener:
                 if self.actions.prepare(facts, decision) and decision.action is Action.BRING_BACK:
                     self._report(facts, decision, state, cause)
                 rollback = (facts, decision) if is_rollback and state else rollback
-            inexact = self._conclude(facts, decision, state, weights)
-        self.announce()
+            inexact = self._conclude(facts, decision, reading, weights)
+        self._pusher.announce()
         self._report(*(rollback or (facts, decision)), state, cause)
         self._warn_if_copies_differ(decision, state)
         if inexact and not script.missing_profiles_warning.is_reported:
@@ -132,21 +121,23 @@ class Opener:
         if has_outdated_start:
             warn_if_kept(session.name, session.profiles().values(), decision.updates)
 
-    def take_new_name(self) -> None:
-        session, script, name = self._session, self._pending.script, names.choose_another(self._session)
-        state = script.state or (self._pending.held and self._pending.held.state)
-        updates = (state and state.updates) or script.assigned or 0
-        updates = updates if self._pending.held is None else self._session.record.count.updates
+    def take_new_name(self, given: Incoming | None = None) -> None:
+        """Starts a run under a free name, from a `given` state or from the values that a read returns."""
+        session, script, name = self._session, self.inquiry.script, names.choose_another(self._session)
+        reading = session.record.reading
+        state = given or reading.state or (reading.copy.state if reading.copy else None)
+        updates = (state and state.updates) or reading.assigned or 0
+        updates = updates if given or reading.copy is None else session.record.count.updates
         facts, decision = Facts("use", Run(0)), Decision(Action.START_NEW, Reason.NO_RUN, updates)
 
         def start() -> None:
             session.commit(name=name, mismatch="none")
             session.has_name = True
             self.actions.conclude(facts, decision, state, script.start or script.first_weights())
-            self._pending.forget()
+            self.inquiry.script = Script(session)
 
         session.topology.finish(start)
-        self.announce()
+        self._pusher.announce()
 
     def leave_name(self) -> None:
         # Check the trainer too. Session.leave_name() clears has_name and then closes the trainer, so a Ctrl-C in
@@ -161,10 +152,7 @@ class Opener:
 
     def named(self, waits: bool) -> contextlib.AbstractContextManager[bool]:
         def join() -> None:
-            state = self._pending.script.state
-            # While the name was released, another job may have replaced the run. So a state that was read from the
-            # daemon earlier can no longer be assumed to belong to the current run.
-            self._pending.script.state = state and replace(state, is_own=False)
+            self._session.apply(events.on_rejoin)
             self.actions.is_created = False
             # Set has_name before registering. Otherwise, a Ctrl-C just after registering would leave it False, and
             # the next attempt would mistake this job's registration for another job's.
@@ -179,28 +167,29 @@ class Opener:
 
     def take_name_again(self) -> None:
         """Registers under the run's name again if give_back() released it when the script read a stored version."""
-        if self._pending.peeked is not None and self._pending.peeked.version is not None:
+        if self._session.record.reading.version is not None:
             with contextlib.suppress(Error), self.named(waits=False):
-                self._pending.forget_read()
+                self._session.apply(events.on_preview, None, self._session.record.count)
 
     def warn_lacking(self, facts: Facts, decision: Decision, profiles: list[str]) -> None:
         if self._session.topology.is_first:
             warn(f"'{self._session.name}': {messages.of_lacking(facts, decision, profiles)}", ResumeWarning)
 
-    def _conclude(self, facts: Facts, decision: Decision, state: Incoming | None, weights: Tensors) -> list[str]:
+    def _conclude(self, facts: Facts, decision: Decision, reading: Reading, weights: Tensors) -> list[str]:
         """Applies the final decision, which opens the run, and then corrects the update count.
 
         The count is set to the value that the script has assigned, if any. It is then increased by the number of
         updates that were skipped because earlier attempts to open the run failed.
         """
-        session, script, generation = self._session, self._pending.script, self._session.record.generation
-        assigned = script.assigned if state is None and script.assigned != decision.updates else None
+        session, script, generation = self._session, self.inquiry.script, self._session.record.generation
+        state = reading.state
+        assigned = reading.assigned if state is None and reading.assigned != decision.updates else None
 
         def catch_up() -> None:
             if self._session.record.generation != generation:
-                self._pending.forget()
+                self.inquiry.script = Script(session)
                 if assigned not in (None, self._session.record.count.updates):
-                    self.resolve_with(Incoming(self._reader.incoming().profiles, assigned, is_own=True))
+                    self.resolve(Incoming(self._reader.incoming().profiles, assigned, is_own=True))
                 if script.missed:
                     updates = (assigned or decision.updates) + script.missed
                     session.commit(count=self._session.record.count._replace(updates=updates))
@@ -229,9 +218,9 @@ class Opener:
             is_new_training = decision.may_be_of_run and self._session.has_updated.is_set()
             is_redundant = was_right or is_new_training or (has_warned and messages.of_read(facts, decision))
             if is_redundant:
-                self._pending.read_warning.cancel()
+                self.read_warning.cancel()
             if decision.action is not Action.BRING_BACK:
-                self._pending.read_warning.emit()
+                self.read_warning.emit()
 
     def _warn_if_copies_differ(self, decision: Decision, state: Incoming | None) -> None:
         """Under DDP, warns if this node's copy of the EMA begins at another step than rank 0's."""

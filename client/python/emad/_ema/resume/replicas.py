@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import replace
@@ -19,9 +20,12 @@ from ..record import Phase, Record
 from ..session import Session
 from ..source import Tensors
 from ..state import Count, Incoming
-from . import held, messages
+from . import events, held, messages, replica
 from .decision import Action, Decision, Occasion, Reason, Run
-from .resumer import Resumer
+from .opener import Opener
+from .owner import Owner
+from .replica import News, Next, Replica, Wait
+from .script import Script
 
 # A replica that loads a state waits for rank 0's load, because mapping rank 0's copy saves memory. Rank 0 may load much
 # later or never, so the wait is limited to a few seconds, plus the time to read the state from a slow disk.
@@ -44,11 +48,11 @@ def _is_training_step(session: Session, pusher: Pusher) -> bool:
     return pusher.is_in_step and session.has_updated.is_set()
 
 
-class Leader(Resumer):
-    """The Resumer of the DDP process that pushes. It sends its decisions to the other replicas."""
+class Leader(Owner):
+    """The role of the DDP process that pushes. It sends its decisions to the other replicas."""
 
-    def __init__(self, session: Session, pusher: Pusher, reader: Reader, replicas: Copies, **facts: bool) -> None:
-        super().__init__(session, pusher, reader, **facts)
+    def __init__(self, session: Session, pusher: Pusher, reader: Reader, opener: Opener, replicas: Copies) -> None:
+        super().__init__(session, pusher, reader, opener)
         self._replicas = replicas
         self._loads = 0
         self._has_loaded = False  # Whether the script has loaded a state since its last update.
@@ -76,12 +80,12 @@ class Leader(Resumer):
 
     def assign(self, updates: int) -> None:
         if _is_no_load(self._record, self._pusher, updates):
-            self._opener.resolve_with(Incoming(self._own_values(), updates, is_own=True, is_copy=True))
+            self._opener.resolve(Incoming(self._reader.incoming().profiles, updates, is_own=True, is_copy=True))
         else:
             super().assign(updates)
 
     def keep_changes(self, is_update: bool = False) -> None:
-        was_due = self.undo.is_due
+        was_due = self._opener.undo.is_due
         super().keep_changes(is_update)
         if was_due and self._record.phase is Phase.OPEN:
             self.announce()
@@ -92,7 +96,7 @@ class Leader(Resumer):
         self._replicas.write_note(self._session.client, note)
 
     def _status(self) -> Note:
-        session, record = self._session, self._record
+        session, record, copy = self._session, self._record, held.of(self._session)
         is_open = record.phase is Phase.OPEN
         return Note(
             session.name,
@@ -104,217 +108,195 @@ class Leader(Resumer):
             is_rollback=is_open and record.count.updates < max(record.pushed_step, self._highest),
             stored_step=self._inquiry.opening.current.step,
             loads=self._loads,
-            starts_new=None if self._pending.peeked is None else self._pending.peeked.starts_new,
-            held=None if self.held is None else self.held.address(),
-            may_be_undone=self.undo.is_due,
+            starts_new=None if record.reading.preview is None else record.reading.starts_new,
+            held=None if copy is None else copy.address(),
+            may_be_undone=self._opener.undo.is_due,
             calls=self._pusher.calls,
             every=self._pusher.every.chosen,
             has_loaded=self._has_loaded,
         )
 
 
-class Follower(Resumer):
-    """The Resumer of a DDP replica that only reads the EMA. It changes nothing at the daemon.
+class Follower:
+    """The role of a DDP replica that only reads the EMA. It runs the state machine of replica.py. See resumer.Role."""
 
-    Rank 0 may load a state or update the EMA while this rank does not, so each read first checks for a new status
-    message (a Note) from rank 0. Such a note does not change this rank's Phase. Only this rank's own calls do.
+    def __init__(
+        self, session: Session, pusher: Pusher, reader: Reader, opener: Opener, replicas: Copies, note: Note
+    ) -> None:
+        self._session, self._pusher, self._reader, self._replicas = session, pusher, reader, replicas
+        self._inquiry, self._last = opener.inquiry, Replica(session.record, note, offset=pusher.offset)
 
-    A state that this rank loads itself stays its EMA until the next update, whatever rank 0 loads. The rank copies the
-    state only if rank 0 does not have the same one.
-    """
+    @property
+    def _state(self) -> Replica:
+        """The machine's state, with what the updates have changed since its last event."""
+        pusher = self._pusher
+        return self._last._replace(record=self._session.record, calls=pusher.calls, every=pusher.every.chosen)
 
-    def __init__(self, session: Session, pusher: Pusher, reader: Reader, replicas: Copies, note: Note) -> None:
-        super().__init__(session, pusher, reader)
-        self._replicas, self._note = replicas, note
-        self._loads = 0
-        self._has_loaded = False  # Whether this rank has loaded a state, and neither it nor rank 0 has updated since.
-        self._is_own_copy = False  # Whether that state is in this process's own memory, and not in rank 0's.
-        self._has_own_count = False  # Whether that state has an update count.
+    @property
+    def is_guessing(self) -> bool:
+        return self._last.note.starts_new is None and self._last.note.phase == Phase.PENDING.name
 
     def open(self) -> None:
-        self._session.commit(phase=Phase.FRESH if self._note.phase == Phase.FRESH.name else Phase.PENDING)
-        self._follow(self._note)
-        self._inquiry.first = Decision(Action.WAIT, Reason.UNDECIDED, self._note.updates)
-        self._inquiry.opening = replace(self._inquiry.opening, current=Run(self._note.stored_step))
-        self._watch_script()
+        self._session.commit(phase=Phase.FRESH if self._last.note.phase == Phase.FRESH.name else Phase.PENDING)
+        self._run(replica.on_note)
+        self._inquiry.first = Decision(Action.WAIT, Reason.UNDECIDED, self._last.note.updates)
+        self._inquiry.opening = replace(self._inquiry.opening, current=Run(self._last.note.stored_step))
+        self._inquiry.watch_script()
+
+    def open_run(self, cause: str = "", is_provisional: bool = False) -> None:
+        if self._session.record.phase is Phase.DISPLACED:
+            self.hold_displaced()
+        is_update = self._inquiry.script.is_updated and not is_provisional
+        self._run(functools.partial(replica.on_open, is_update=is_update, is_provisional=is_provisional))
+        if self._session.record.phase is Phase.OPEN:
+            self._inquiry.script = Script(self._session)
+
+    def settle(self, cause: str) -> None:
+        if self._session.record.phase is not Phase.OPEN:
+            self.open_run()
+
+    def may_publish(self) -> bool:
+        # Rank 0 publishes its own state. There is nothing to wait for unless it has made the same number of loads.
+        return (
+            self._session.record.is_undecided or self._last.note.loads == self._last.loads or not self._last.has_loaded
+        )
+
+    def end_loads(self) -> None:
+        if self._last.has_loaded:
+            self._commit(replica.on_update(self._state))
+
+    def _leave_to_rank_0(self, is_update: bool = False, has_failed: bool = False) -> None:
+        """Does nothing, because rank 0 holds the name, fetches stored versions and sends the notes."""
+
+    keep_changes = announce = fetch = give_back = _leave_to_rank_0
 
     def peek(self, occasion: Occasion = "peek") -> bool:
-        # If a newer EMA has taken the name, leave rank 0's notes unread. _open_run() will wait for the next one, and
-        # would block if it had been consumed here.
-        if self._record.phase is Phase.DISPLACED:
+        session = self._session
+        if session.record.phase is Phase.DISPLACED:  # on_displaced() must not miss the note that it waits for.
             return False
-        notes = self._replicas.take_unread(self._session.client)
+        notes = self._replicas.take_unread(session.client)
         for note in notes:
-            self._check_loaded_state(note)
+            had_loaded = self._last.has_loaded
+            self._commit(replica.on_passing_note(self._state, note))
+            if had_loaded and note.has_loaded and not self._last.has_loaded:
+                warn(f"'{session.name}': {messages.OVERRIDDEN}", ResumeWarning)
         if notes:
-            self._follow(notes[-1])
-        if self._has_loaded:
-            if self.held is not None and not self._has_own_count:  # The count may have changed since the load.
-                self._pending.held = self.held._replace(step=self._pusher.step_of(self._record.count.updates))
+            self._run(replica.on_note, notes[-1])
+        note, copy = self._last.note, held.of(session)
+        if self._last.has_loaded:
+            step = self._pusher.step_of(session.record.count.updates)
+            if copy is not None and copy.step != step and not self._last.has_own_count:  # The count has changed.
+                session.apply(events.on_copy, copy.at(step))
             return False
-        note = self._note
-        if self.held is None and note.phase == Phase.LOADED.name:
-            raise Error(f"'{self._session.name}': {messages.OUT_OF_REACH}")
-        is_settled = self.held is not None or not self._record.is_undecided or note.phase == Phase.OPEN.name
+        if copy is None and note.phase == Phase.LOADED.name:
+            raise Error(f"'{session.name}': {messages.OUT_OF_REACH}")
+        is_settled = copy is not None or not session.record.is_undecided or note.phase == Phase.OPEN.name
         if is_settled:
             return False
-        if self._record.phase is Phase.FRESH:
-            return self._inquiry.is_loaded_late(self._pending.script)
+        if session.record.phase is Phase.FRESH:
+            return self._inquiry.is_loaded_late()
         if note.starts_new is not None:
             return note.starts_new
         is_replaced = self._inquiry.opening.replaces or not note.is_registered
-        return is_replaced or not self._inquiry.expected(self._pending.script).updates
+        return is_replaced or not self._inquiry.expected().updates
 
-    def peek_count(self) -> None:
-        if self._note.starts_new is None and self._note.phase == Phase.PENDING.name:
-            super().peek_count()
-
-    def warn_if_stored_run(self, step: int) -> None:
-        if self._note.starts_new is None and self._note.phase == Phase.PENDING.name:
-            super().warn_if_stored_run(step)
-
-    def give_back(self) -> None:
-        """Does nothing, because rank 0 holds the name."""
-
-    def load(self, state: Incoming) -> None:
-        self._loads += 1
-        self._pending.script.start = self._pending.script.start_view = None
-        if state.header is not None:
-            self._pusher.every.load(state.header.every)
-        if state.updates is None and self._record.is_undecided:
-            self._keep_copy(state)
-            return
-        if self._has_loaded and self.held is not None and not state.profiles:  # The script has only set the count.
-            state = replace(state, profiles=self.held.state.profiles, is_copy=True)
-        note = self._catch_up(self._loads - 1) if state.profiles else self._await(lambda note: True)
-        self._has_loaded = self._is_own_copy = False
-        self._follow(note, is_load=True)
-        if state.updates is not None:
-            self._session.commit(count=Count(state.updates) if state.header is None else state.header.count)
-        if state.profiles and not self._is_shared(state):
-            self._keep_copy(state)
-            self._session.commit(pushed_step=0)  # The daemon may never reach the step of this state.
-        self._has_loaded, self._has_own_count = bool(state.profiles), state.updates is not None
-        self._pending.script.assigned = None
-        is_open = note.phase == Phase.OPEN.name and not self._is_own_copy
-        self._session.commit(phase=Phase.OPEN if is_open else Phase.LOADED, mismatch="none")
-
-    def write(self, profiles: Mapping[str, Tensors], is_partial: bool) -> None:
-        if _is_training_step(self._session, self._pusher):
-            return
-        if self._has_loaded and self.held is not None:
-            before = self.held.state
-        elif is_partial:
-            return
-        else:
-            has_others = self._record.phase is Phase.OPEN and len(self._session.profiles(rules=())) > 1
-            before = self._reader.incoming() if has_others else Incoming({})
-        self._keep_copy(replace(before, profiles={**before.profiles, **profiles}, is_copy=True))
-
-    def end_loads(self) -> None:
-        is_behind = self._has_loaded and self._note.loads > self._loads
-        if is_behind and self._record.phase is Phase.OPEN:  # The update must wait until rank 0 has opened its run.
-            self._session.commit(phase=Phase.LOADED)
-        self._has_loaded = False
-
-    def show(self) -> None:
-        # Rank 0 publishes its own state. There is nothing to wait for unless it has made the same number of loads.
-        if self._record.is_undecided or self._note.loads == self._loads or not self._has_loaded:
-            super().show()
-
-    def assign(self, updates: int) -> None:
-        if not _is_no_load(self._record, self._pusher, updates):
-            super().assign(updates)
-            return
-        if updates < self._record.count.updates:
-            # A lower count makes rank 0 roll the run back, so wait for that. Until then the daemon still serves the
-            # steps that are being discarded, which a read would mistake for newer versions of the EMA.
-            if not self._pusher.is_recovering:
-                self._follow(self._await(lambda note: note.calls >= self._pusher.calls and not note.has_failed))
-            self._session.commit_values(pushed_step=0)
-        self._session.commit(count=Count(updates))
-
-    def adapt(self) -> None:
-        if self._record.phase is Phase.OPEN:
-            self._session.commit(mismatch="none")
-
-    def take_new_name(self) -> None:
-        self._open_run()
-
-    def _hold_displaced(self) -> None:
-        """Waits for rank 0 to share this EMA's last values, after a newer EMA has taken over its name at the daemon.
-
-        Rank 0 puts the values in shared memory the next time that it reads this EMA.
-        """
-        if self._note.phase != Phase.DISPLACED.name:
-            self._has_loaded = False
-            self._follow(self._await_displaced())
-        if self._note.phase == Phase.OPEN.name:  # Rank 0 has continued under a new name.
-            self._session.commit_values(phase=Phase.OPEN, mismatch="none")
-
-    def _own_values(self) -> Mapping[str, Tensors]:
-        return {}
-
-    def _surely_starts_new(self) -> bool:
+    def surely_starts_new(self) -> bool:
         return self.peek()
 
-    def _open_run(self, cause: str = "", is_provisional: bool = False) -> None:
-        """Waits until rank 0 has decided which run to continue, and has made it the daemon's current run.
-
-        If rank 0's phase is FRESH (the name had no stored run) and nothing was loaded, there is nothing to decide, so
-        do not wait.
-        """
-        if self._record.phase is Phase.DISPLACED and self._note.phase != Phase.DISPLACED.name:
-            self._note = self._await_displaced()
-        done = [Phase.OPEN.name] if self._pending.script.assigned else [Phase.OPEN.name, Phase.FRESH.name]
-        followed, is_update = self._note, self._pending.script.is_updated and not is_provisional
-        if self._note.loads < self._loads:  # This rank may have loaded more states than rank 0 ever will.
-            self._note = self._catch_up(0)
-            self._loads = self._note.loads
-        note = self._await(lambda note: note.phase in done and not (is_update and note.has_loaded))
-        self._has_loaded &= is_provisional
-        if is_update:
-            self._loads = note.loads
-        is_opened = note.phase == Phase.OPEN.name and (note is not followed or self._record.phase is not Phase.OPEN)
-        if is_opened or self._record.phase is Phase.LOADED:
-            self._follow(note)
-        if self._has_loaded and self._is_own_copy:  # flush() has published rank 0's state, which may be another.
+    def load(self, state: Incoming) -> None:
+        self._last = self._last._replace(loads=self._last.loads + 1)
+        self._inquiry.script.start = self._inquiry.script.start_view = None
+        if state.header is not None:
+            self._pusher.every.load(state.header.every)
+        if state.updates is None and self._session.record.is_undecided:
+            self._commit(replica.on_write(self._state, self._copy_of(state)))
             return
-        copy = self.held if is_provisional else None
-        self._pending.forget()
-        self._pending.held = copy
-        self._session.commit_values(phase=Phase.OPEN, mismatch="none")
+        if not state.profiles and (loaded := self._loaded()):  # The script has only set the count.
+            state = replace(state, profiles=loaded.profiles, is_copy=True)
+        self._run(functools.partial(replica.on_load, state=state))
+        needs_copy = state.profiles and not (replica.may_share(self._state, state) and self._is_shared(state))
+        own = self._copy_of(state) if needs_copy else None
+        self._commit(replica.on_loaded(self._state, state, own))
 
-    def _await_displaced(self) -> Note:
-        """Waits until rank 0 reports that it has lost the EMA's name too."""
-        while True:
-            note = self._replicas.next_note(self._session.client)
-            if note.phase == Phase.DISPLACED.name or note.model != self._session.name or note.has_failed:
-                return note
+    def write(self, profiles: Mapping[str, Tensors], is_partial: bool) -> None:
+        session, before = self._session, self._loaded()
+        if _is_training_step(session, self._pusher) or (is_partial and before is None):
+            return
+        if before is None:
+            has_others = session.record.phase is Phase.OPEN and len(session.profiles(rules=())) > 1
+            before = self._reader.incoming() if has_others else Incoming({})
+        own = self._copy_of(replace(before, profiles={**before.profiles, **profiles}, is_copy=True))
+        self._commit(replica.on_write(self._state, own))
 
-    def _catch_up(self, loads_min: int) -> Note:
-        """Returns rank 0's note for this rank's latest load, or else its latest note after a limited wait.
+    def assign(self, updates: int) -> None:
+        session, pusher = self._session, self._pusher
+        if _is_no_load(session.record, pusher, updates):
+            if updates < session.record.count.updates:
+                if not pusher.is_recovering:
+                    self._run(replica.on_rollback)
+                session.commit_values(pushed_step=0)
+            session.commit(count=Count(updates))
+            return
+        if session.record.phase is Phase.DISPLACED:
+            self.open_run()
+        if session.record.phase is not Phase.OPEN:
+            session.apply(events.on_assign, updates, pusher.step_of(updates))
+        elif updates != session.record.count.updates or session.record.mismatch == "profiles":
+            self.load(Incoming({}, updates, is_own=True, is_copy=True))
 
-        It does not wait while rank 0 has made fewer than `loads_min` loads, as it has then missed an earlier one too.
-        """
-        session, note = self._session, self._note
+    def adapt(self) -> None:
+        if self._session.record.phase is Phase.OPEN:
+            self._session.commit(mismatch="none")
+
+    def hold_displaced(self) -> None:
+        self._run(replica.on_displaced)
+
+    def _run(self, event: Callable[[Replica, News], Next], note: Note | None = None) -> None:
+        """Gives `event` one note after another, from `note` or the last one on, until it returns the next state."""
+        session, pusher = self._session, self._pusher
+        news, began = self._news(note or self._last.note), time.monotonic()
+        while isinstance(result := event(self._state, news), Wait):
+            is_update = pusher.is_in_step or self._inquiry.script.is_updated
+            if result is Wait.NOTE and is_update and news.note.has_failed and news.note.calls >= pusher.calls:
+                self._last = self._last._replace(note=news.note, loads=news.note.loads)
+                # Raise TimeoutError, so that this rank handles the failure as if its own request had timed out.
+                raise TimeoutError("rank 0 could not update the EMA; see its log")
+            note = self._replicas.next_note(session.client) if result is Wait.NOTE else self._poll(began)
+            news = news._replace(is_overdue=True) if note is None else self._news(note, news.is_overdue)
+        self._commit(result)
+        session.has_name = True
+
+    def _poll(self, began: float) -> Note | None:
+        session = self._session
         elements = sum(one.numel() for one in session.source.named().values()) * len(session.profiles(rules=()))
-        deadline = time.monotonic() + _LOAD_SECONDS + elements / _LOAD_ELEMENTS_PER_SECOND
         with contextlib.suppress(TimeoutError):  # If the daemon hangs, the next request to it reports that.
-            while not self._is_recent(note):
-                later = self._replicas.poll_note(session.client, deadline if note.loads >= loads_min else 0)
-                if later is None:
-                    break
-                note = later
-        return note
+            return self._replicas.poll_note(
+                session.client, began + _LOAD_SECONDS + elements / _LOAD_ELEMENTS_PER_SECOND
+            )
+        return None
 
-    def _is_recent(self, note: Note) -> bool:
-        """Whether rank 0 had made as many loads and updates as this rank when it wrote the note."""
-        return note.loads >= self._loads and note.calls >= self._pusher.calls
+    def _news(self, note: Note, is_overdue: bool = False) -> News:
+        try:
+            return News(note, None if note.held is None else held.attach(self._session, note.held), False, is_overdue)
+        except LookupError:
+            return News(note, None, True, is_overdue)
+
+    def _commit(self, state: Replica) -> None:
+        self._last = state
+        self._session.apply(lambda _: state.record)
+        self._pusher.every.take(state.every)
+
+    def _loaded(self) -> Incoming | None:
+        copy = held.of(self._session)
+        return copy.state if copy is not None and self._last.has_loaded else None
+
+    def _copy_of(self, state: Incoming) -> held.Held:
+        step = self._pusher.step_of(self._session.record.count.updates) if state.header is None else state.header.step
+        return held.of_state(self._session, state, step)
 
     def _is_shared(self, state: Incoming) -> bool:
-        """Whether this rank can read `state` from rank 0's shared memory or from the daemon, instead of copying it."""
-        session, note, weights = self._session, self._note, self._session.source.named()
+        """Whether rank 0's shared memory or the daemon has the values of `state`."""
+        session, copy, weights = self._session, held.of(self._session), self._session.source.named()
 
         def has_values(kept: Tensors, given: Tensors) -> bool:
             # Rank 0 may have replaced values that were saved in the model's dtype with the daemon's exact ones.
@@ -327,88 +309,11 @@ class Follower(Resumer):
             )
 
         def has_profile(profile: str, given: Tensors) -> bool:
-            if self.held is not None:
-                return has_values(self.held.state.profiles[profile], given)
+            if copy is not None:
+                return has_values(copy.state.profiles[profile], given)
             with session.client.view(session.name, profile, part=True) as view:
                 return has_values(session.source.seed_of_view(view.state_dict()), given)
 
-        # Rank 0's next load would overwrite a run without updates at once.
-        stays_at_daemon = note.phase == Phase.OPEN.name and note.updates > 0 and not note.may_be_undone
-        is_same_load = self._is_recent(note) and state.updates in (None, note.updates)
-        if is_same_load and (self.held is not None or stays_at_daemon):
-            with contextlib.suppress(Error, LookupError):
-                return all(has_profile(*one) for one in state.profiles.items())
+        with contextlib.suppress(Error, LookupError):
+            return all(has_profile(*one) for one in state.profiles.items())
         return False
-
-    def _check_loaded_state(self, note: Note) -> None:
-        """Gives up the state that this rank has loaded if `note` says that rank 0 has updated or overwritten it."""
-        if not (self._has_loaded and note.phase == Phase.OPEN.name and self._is_recent(note)):
-            return
-        if not note.has_loaded:
-            self._has_loaded = False
-        elif self.held is None and note.loads > self._loads:
-            self._has_loaded = False
-            text = (
-                "this rank's load_state_dict() was overridden: all ranks share one EMA, and rank 0 has loaded "
-                "another state_dict into it since"
-            )
-            warn(
-                f"'{self._session.name}': {text}. Load the same state_dict on all ranks, and call dist.barrier() "
-                "before each load",
-                ResumeWarning,
-            )
-
-    def _await(self, is_wanted: Callable[[Note], bool]) -> Note:
-        """Waits for a Note from rank 0 that satisfies `is_wanted`.
-
-        Notes are skipped until rank 0 has loaded at least as many state_dicts as this rank has.
-        """
-        note, is_update = self._note, self._pusher.is_in_step or self._pending.script.is_updated
-        while note.loads < self._loads or not is_wanted(note):
-            has_update_failed = is_update and note.has_failed and note.calls >= self._pusher.calls
-            if has_update_failed:
-                self._note, self._loads = note, note.loads
-                # Raise TimeoutError, so that this rank handles the failure as if its own request had timed out.
-                raise TimeoutError("rank 0 could not update the EMA; see its log")
-            note = self._replicas.next_note(self._session.client)
-        return note
-
-    def _keep_copy(self, state: Incoming) -> None:
-        step = self._pusher.step_of(self._record.count.updates) if state.header is None else state.header.step
-        self._pending.held, self._is_own_copy = held.of_state(self._session, state, step), True
-        self._has_loaded, self._has_own_count = True, state.updates is not None
-        self._session.commit_values()
-
-    def _follow(self, note: Note, is_load: bool = False) -> None:
-        session, record, is_open = self._session, self._record, note.phase == Phase.OPEN.name
-        is_news = record.phase is not Phase.OPEN or self.held is not None or note.loads != self._note.loads
-        is_kept = self._has_loaded or (is_open and note.may_be_undone and not is_load)
-        try:
-            if not is_kept:
-                self._pending.held = None
-                self._pending.held = None if note.held is None else held.attach(session, note.held)
-        except LookupError:
-            # Rank 0 has already freed the shared-memory copy of the EMA that this note points to. Its next note says
-            # what to read instead. After `ema.ema.load_state_dict()` that note comes only with its next update, which
-            # needs this rank, so the wait is limited.
-            if not is_load and (newer := self._replicas.poll_note(session.client, time.monotonic() + _LOAD_SECONDS)):
-                self._follow(newer)
-                return
-        self._note, session.has_name = note, True
-        if note.every is not None:
-            self._pusher.every.take(note.every)
-        session.commit(name=note.model, specification=note.schedule, ids=(tuple(note.ids[0]), tuple(note.ids[1])))
-        keeps_count = self._has_loaded and (self._has_own_count or self._pending.script.assigned is not None)
-        takes_count = is_news and not keeps_count and (is_open or self._pending.script.assigned is None)
-        if takes_count:
-            # Reads wait until the daemon has reached `pushed_step`. Use 0 until the run is open, because rank 0 may
-            # still roll the run back, and the daemon would then not reach the step in this note.
-            pushed_step = self._pusher.step_of(note.updates) if is_open and not self._has_loaded else 0
-            # The note may be older than this rank's latest updates, for example after an outage.
-            is_counting = is_open or note.phase == Phase.FRESH.name
-            later = max(0, self._pusher.calls - note.calls) if is_counting else 0
-            # If rank 0 has loaded so late that this rank has updated meanwhile, reads still wait for those updates.
-            is_ahead = is_open and record.phase is Phase.OPEN and later > 0 and not (is_load or self._has_loaded)
-            if is_ahead and note.updates + later == record.count.updates:
-                pushed_step = max(pushed_step, record.pushed_step)
-            session.commit_values(count=Count(note.updates + later), pushed_step=pushed_step)

@@ -21,7 +21,6 @@ from ..._warn import Once
 from ..record import Phase
 from ..session import Session
 from ..source import Tensors, boxes_in, cpu_copy, map_tensors
-from ..state import Incoming
 from .runs import Fingerprint, fingerprint_of, parameters_of
 
 
@@ -62,13 +61,10 @@ def exchange(session: Session, mine: Observation) -> Observation:
 
 
 class Script:
-    """Watches the weights and the optimizers, and keeps the state or count that the script has given to the EMA."""
+    """Watches the weights and the optimizers."""
 
     def __init__(self, session: Session) -> None:
         self._session, self._source = session, session.source
-        self.state: Incoming | None = None
-        self.assigned: int | None = None
-        """The update count that the script has assigned, if any."""
         self.is_edited = self.is_updated = False
         self.has_read_state = False
         """Whether the script has called state_dict(), as it must before torch.distributed.checkpoint.load()."""
@@ -173,7 +169,6 @@ class Script:
             is_loaded_late=progress == "stepped" and is_written,
             is_rewritten=self._rewritten is not None or self._is_rewritten(),
             is_updated=self.is_updated,
-            is_assigned=self.assigned is not None,
             lacks_earlier=self.earlier is None,
         )
 

@@ -28,6 +28,8 @@ int service_admit(struct service *service, struct model *model, struct model *ot
 	struct model *replaced = inherits ? NULL : other;
 	struct segment_order order;
 	const int room = eviction_admit(service, model, other, !inherits, reason);
+	/* A late order is placed after the replaced model has given its memory back, so that the two never coexist. */
+	const bool frees_first = replaced && !model_is_pinned(replaced);
 	int code;
 
 	if (room < 0)
@@ -36,10 +38,10 @@ int service_admit(struct service *service, struct model *model, struct model *ot
 	segments_order(model, &order);
 	/* A daemon of the trainer's own user shares its container's memory: the trainer's first step must fit as well. */
 	if (!inherits && model->state != MODEL_LOADING && model->facts.owner.uid == service->facts.uid)
-		order.first_step_bytes = first_step_bytes(model, replaced);
+		order.first_step_bytes = first_step_bytes(model, frees_first ? NULL : replaced);
 	code = catalog_reserve(service, model->name);
 	if (!code)
-		code = service_order(service, &order, room == EVICTION_PENDING);
+		code = service_order(service, &order, frees_first || room == EVICTION_PENDING);
 	if (code) {
 		catalog_prune(service);
 		return code;

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import logging
+import mmap
 import os
 import weakref
 from collections.abc import Callable
@@ -163,6 +164,22 @@ class HostMemory:
                 return
             self.undo_take(self._lent)
             self._stages.loan.vacate = None
+
+    def discard(self) -> None:
+        """Gives the pages of the free staging buffers back to the system. None of them may be pinned.
+
+        The buffers stay usable, because the system allocates their pages again when they are written.
+        """
+        taken = [no_stage()]
+        with self._stages.lock, contextlib.suppress(Error):
+            try:
+                while self._stages.byte_count and (copy := self.take(0, taken[-1])) is not None:
+                    address, size = ctypes.c_void_p(copy.memory.data_ptr()), ctypes.c_size_t(copy.stages.stride)
+                    ctypes.CDLL(None).madvise(address, size, mmap.MADV_REMOVE)
+                    taken.append(no_stage())
+            finally:
+                for stage in taken:
+                    self.undo_take(stage)
 
     def close(self) -> None:
         """Frees the pinned memory. No copy may be in flight."""

@@ -161,7 +161,7 @@ class Engine:
         is_open = session.record.phase is Phase.PENDING and session.options.resume is None
         absent = (
             "the EMA stored under this name is not resumed yet, because its tensors do not match this model's"
-            if session.has_name
+            if session.has_name and not session.unwanted_run
             else "the daemon will receive this EMA with the next update"
         )
         text = absent if session.trainer is None else session.trainer.report
@@ -568,7 +568,8 @@ class Engine:
         source.adopt(lambda: None if session.options.resume == "never" else names_in(rows()))
         if session.options.resume == "adapt" and rows():
             source.check_adaptable({row["name"]: tuple(row["shape"]) for row in rows()})
-        if session.mark or (topology.plan is not None and source.attributes()):
+        has_own_attributes = session.mark or (topology.plan is not None and source.attributes())
+        if has_own_attributes and not session.unwanted_run:
             # A sharded EMA registers with attributes that describe its shards, and these would replace all attributes
             # of the stored run. rows() calls session.show(), which remembers the stored ones so that they are kept.
             rows()

@@ -21,6 +21,7 @@ from .._calls import posthoc as _posthoc
 from .._calls.shared_home import departed_urls
 from .._client import Client, roll_back
 from .._connection import link_of
+from .._device.host_memory import HostMemory
 from .._device.pieces import to_cpu
 from .._device.push import device_of
 from .._errors import (
@@ -233,6 +234,18 @@ class Session:
             return None
         self._former_attributes = {key: value for key, value in shown["attributes"].items() if key != MARK}
         return shown
+
+    @functools.cached_property
+    def unwanted_run(self) -> Mapping[str, Any]:
+        """The row of Client.list() for a run that resume="never" replaces, if it was only on disk at the first call.
+
+        show() and join() would have the daemon read all of it. The row is empty if another node has the run.
+        """
+        may_skip = self.options.resume == "never" and not self.is_unnamed
+        rows = (row for row in self.client.list()["models"] if row["model"] == self.name) if may_skip else iter(())
+        row: Mapping[str, Any] = next(rows, {})
+        is_taken = row.get("node") or "job" in row or row.get("error")
+        return row if row.get("state") == "disk" and row["step"] and not is_taken else {}
 
     def is_removed(self) -> bool:
         """Whether the daemon reports that no run has this name, for example because the user has removed it.
@@ -549,6 +562,9 @@ class Session:
         options, before = self.options, self.trainer
         is_on_device = device_of(boxes_in(self.source.named(step))) is not None
         self.before_close()
+        if before is not None and not self.record.pushed_step:
+            # The old registration ends only after the new one has its buffers, and a resume has no room for both.
+            HostMemory(before.stages(), torch.device("cpu")).discard()
         start = self.as_registered(start)
         self._dtypes = {name: self.dtype_of(name, weight) for name, weight in start.items()}
         registration, marked = self.registration(start), self.record.schedule.marked

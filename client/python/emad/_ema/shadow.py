@@ -209,12 +209,15 @@ class ShadowModel:
         ShadowStyle.keeps_buffers is set.
         """
         if self.mirror.is_read and not self._reader.is_interrupting():
-            self._take_written(self._style.keeps_buffers or not is_update)
+            self._take_written(self._style.keeps_buffers or not is_update, is_update)
 
-    def take_written(self, take: Callable[[Mapping[str, Tensors]], None], buffers: bool = True) -> bool:
+    def take_written(
+        self, take: Callable[[Mapping[str, Tensors]], None], buffers: bool = True, is_update: bool = False
+    ) -> bool:
         """If the user has written to the shadow model, calls `take` with the resulting EMA and returns True.
 
-        With `buffers` false, writes that changed only buffers are ignored.
+        With `buffers` false, writes that changed only buffers are ignored. `take` gets a copy, except in an update,
+        which sends the values to the daemon before the script can change them again.
         """
         with self.mirror.at_work():
             written = self._beyond_switches(self.mirror.written())
@@ -222,8 +225,9 @@ class ShadowModel:
             if is_ignored:
                 return False
             with self._as_trained(self.mirror.module):
-                values = {self._session.options.profile: self._values(written)}
-            self.overruled(lambda: take(values))
+                values = self._values(written)
+                values = values if is_update and not self._modes.may_write else cpu_copy(values)
+            self.overruled(lambda: take({self._session.options.profile: values}))
             return True
 
     def overruled(self, change: Callable[[], None]) -> None:
@@ -319,13 +323,13 @@ class ShadowModel:
     def _read(self, consume: Callable[[Tensors], None]) -> None:
         self._resumer.read(None, consume)
 
-    def _take_written(self, buffers: bool) -> None:
+    def _take_written(self, buffers: bool, is_update: bool = False) -> None:
         mirror = self.mirror
 
         def write(values: Mapping[str, Tensors]) -> None:
             self._resumer.write(values, self._is_partly_written())
 
-        self.take_written(write, buffers)
+        self.take_written(write, buffers, is_update)
         mirror.is_read = False
 
     def _is_partly_written(self) -> bool:
@@ -346,7 +350,7 @@ class ShadowModel:
         }
         changed = {canonical_name(place.name) for place in written}
         if all(canonical_name(place.name) in changed for place in mirror.places()):
-            return cpu_copy(source.seed_of(own))
+            return source.seed_of(own)
         kept = source.state_of(self._read, lambda value: to_cpu(value, copy=True))
         values = {
             canonical_name(place.name): kept[place.state_name] for place in mirror.places() if place.state_name in kept
@@ -355,7 +359,7 @@ class ShadowModel:
             is_user_value = name in changed or name not in values or not _is_rounded(values[name], value)
             if is_user_value:
                 values[name] = value
-        return cpu_copy(source.seed_of(values))
+        return source.seed_of(values)
 
 
 def _is_rounded(precise: torch.Tensor, value: torch.Tensor) -> bool:

@@ -12,13 +12,14 @@ from typing import Literal
 
 import torch
 
-from .._device.pieces import split, to_cpu
+from .._device.pieces import in_pieces, split, to_cpu
 
 _16_BITS = torch.float16, torch.bfloat16
 _TENSOR_COUNT = 32
 _SIDE = 32  # A sample of a matrix has about this many rows and columns.
 _CORRELATION_MIN, _CORRELATION_MAX = 0.25, 0.8
 _COUNT_MIN = 6  # Fewer values than this are often correlated by chance.
+_COMPARED_BYTES = 2**20  # Tensors are compared in pieces, because their float64 copies would be large.
 
 Likeness = Literal["same", "rounded", "other"]
 
@@ -32,7 +33,11 @@ def likeness(triples: Sequence[tuple[torch.Tensor, torch.Tensor, torch.dtype]]) 
 
     def are_equal(dtype: torch.dtype | None) -> bool:
         return all(
-            torch.equal(to_cpu(kept, dtype or own).double(), to_cpu(given, torch.float64))
+            kept.shape == given.shape
+            and all(
+                torch.equal(to_cpu(one, dtype or own).double(), to_cpu(other, torch.float64))
+                for one, other in in_pieces(kept, given, _COMPARED_BYTES)
+            )
             for kept, given, own in triples
         )
 

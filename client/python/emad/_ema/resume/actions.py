@@ -35,6 +35,8 @@ class Actions:
         """True if this job created the daemon's current run instead of finding it, and has not updated it yet."""
         self.shards: StoredShards | None = None
         """What the nodes have stored, if that cannot be resumed as it is: it has another layout, or several steps."""
+        self.unread_step = 0
+        """The step of a run on disk that the job has not joined, because resume="never" needs it only for a load."""
         self._forks = 0  # How often the job has gone back, or has started a new run, after its first update.
 
     @property
@@ -42,10 +44,21 @@ class Actions:
         """The last step at which the script allows the EMA to resume, or None for any step."""
         return self._session.options.updates if self._session.options.rewind == "back" else None
 
+    def join_at_construction(self) -> None:
+        session, resume = self._session, self._session.options.resume
+        if resume == "never":
+            self.unread_step = max(session.topology.gather("the stored step", session.unwanted_run.get("step", 0)))
+        if self.unread_step:
+            session.commit(mismatch="tensors")
+        else:
+            self.join(resume if resume in ("must", "adapt") else "auto")
+
     def join(self, resume: str) -> None:
         """Attaches to the stored run without changing it, or creates one. Sets `record.mismatch` if it does not fit."""
-        session = self._session
+        session, was_unread, self.unread_step = self._session, self.unread_step > 0, 0
         try:
+            if was_unread:
+                session.show()  # This fetches the run's attributes, which registering must keep.
             if session.is_unnamed:
                 session.commit(mismatch="tensors")
             else:
@@ -139,7 +152,7 @@ class Actions:
             count = count._replace(uncounted=self.uncounted())
         has_ids = session.record.phase is Phase.FRESH and action is not Action.START_NEW
         ids = session.record.ids if has_ids else self._ids(is_new)
-        self.is_created, self.shards = False, None
+        self.is_created, self.shards, self.unread_step = False, None, 0
         session.apply(events.on_open, count=count, ids=ids)
         return inexact
 

@@ -83,7 +83,7 @@ class Inquiry:
         if is_compared or session.record.mismatch == "profiles":
             facts = runs.survey(session, facts, None, session.source.named())
         else:
-            facts = replace(facts, current=Run(step or 0, is_created=all(are_created)))
+            facts = replace(facts, current=Run(step or self._actions.unread_step, is_created=all(are_created)))
         self.opening, self.first = replace(self.opening, current=Run(facts.current.step)), self.decide(facts)
         return any(have_archives)
 
@@ -209,6 +209,7 @@ class Inquiry:
             optimizer=job.optimizer,
             optimizer_steps=job.optimizer_steps,
             is_training=is_training,
+            is_unread=self._actions.unread_step > 0,
             is_edited=self.script.is_edited,
             is_moved=shards is not None and session.record.mismatch == "layout",
             loss="" if shards is None else shards.loss,

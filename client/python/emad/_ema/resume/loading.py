@@ -14,7 +14,7 @@ from ..._push.arguments import guards_text
 from ..._ranks.parallelism import contradiction
 from ..._warn import ResumeWarning, warn
 from ..session import Session
-from ..source import Tensors, boxes_in, cpu_copy
+from ..source import Tensors, boxes_in
 from ..state import Incoming, State
 from .held import kept_dtypes, tensor_of
 
@@ -62,11 +62,7 @@ def incoming_of(session: Session, state: State, is_loaded: bool, is_callback: bo
         None, session.topology.gather("list the tensors of the loaded state_dict", _flaw_in(session, profiles))
     ):
         raise (RefusedError if text.endswith(_NOT_FINITE) else StateError)(text)
-    # With `is_loaded` the tensors belong to the EMA's copy of the model. Clone them, because a refresh of that copy
-    # could overwrite them before they are sent to the daemon.
-    if is_loaded:
-        profiles = {name: cpu_copy(values) for name, values in profiles.items()}
-    return Incoming(profiles, state.updates, state.calls, header, is_copy=is_loaded)
+    return Incoming(profiles, state.updates, state.calls, header)
 
 
 def is_refused(session: Session, problems: Sequence[str]) -> bool:

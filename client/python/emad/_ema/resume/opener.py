@@ -165,9 +165,15 @@ class Opener:
 
         return names.taking_again(self._session, waits, self.leave_name, join)
 
+    def want_stored_run(self) -> None:
+        """Has named() join a run that was left on disk, because the script has loaded a state that may be of it."""
+        if self.actions.unread_step:
+            self._session.has_name = False
+
     def take_name_again(self) -> None:
-        """Registers under the run's name again if give_back() released it when the script read a stored version."""
-        if self._session.record.reading.version is not None:
+        """Registers under the run's name if a read of a stored version has released it, or want_stored_run() has."""
+        is_wanted = self.actions.unread_step and not self._session.has_name
+        if self._session.record.reading.version is not None or is_wanted:
             with contextlib.suppress(Error), self.named(waits=False):
                 self._session.apply(events.on_preview, None, self._session.record.count)
 

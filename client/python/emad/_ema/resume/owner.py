@@ -42,7 +42,7 @@ class Owner:
 
     def open(self) -> None:
         session, options, actions = self._session, self._session.options, self._actions
-        actions.join(options.resume if options.resume in ("must", "adapt") else "auto")
+        actions.join_at_construction()
         with self._opener.undo.holding():
             has_archive = self._inquiry.decide_at_construction()
             if self._inquiry.first.action in (Action.ADAPT, Action.START_NEW):
@@ -97,6 +97,7 @@ class Owner:
     def fetch(self) -> None:
         session, copy, version = self._session, held.of(self._session), self._reading.version
         if copy is None and version is not None:
+            self._inquiry.script.drop_start()
             is_moved = self._record.mismatch == "layout" and self._actions.shards and version[0].model is None
             self._serve(
                 held.of_shards(session, self._actions.latest) if is_moved else held.of_version(session, *version)
@@ -169,13 +170,13 @@ class Owner:
         self._opener.read_warning.cancel()
         may_reuse_memory = self._session.topology.is_alone and not (script.has_stepped or state.is_copy)
         spare = script.start if may_reuse_memory else None
-        # The loaded state supersedes the copy of the initial weights. Free that copy, as loading needs the memory.
-        script.start = script.start_view = None
+        script.drop_start()
         if spare is not None:
             state, spare = held.copied_into(spare, state), None
         if self._record.phase is Phase.DISPLACED:
             self.take_new_name(state)
             return
+        self._opener.want_stored_run()
         self._opener.take_name_again()
         if state.updates is not None:
             self._take(state)
@@ -248,6 +249,7 @@ class Owner:
         session.topology.finish(lambda: self._opener.resolve(state) if is_final else self._hold(state))
 
     def _await_count(self, profiles: Mapping[str, Tensors]) -> None:
+        self._opener.want_stored_run()
         had_copy = self._reading.copy is not None
         self._session.apply(events.on_write, Incoming(profiles, is_copy=True))
         if had_copy:  # The DDP replicas' last note points to it.
@@ -295,7 +297,8 @@ class Owner:
         )
         step = self._pusher.step_of(count.updates) if state.header is None else state.header.step
         copy = held.of_state(session, state, step)._replace(is_complete=not is_narrow)
-        script.earlier, script.start, script.start_view = earlier, None, None
+        script.earlier = earlier
+        script.drop_start()
         self._inquiry.script, self._opener.use.is_loaded = script, True
         session.apply(events.on_load, copy, count)
         # If the state lacks profiles or was rounded to 16 bits, the daemon may have better values. Fetching them is a

@@ -62,7 +62,8 @@ class Leader(Owner):
     def open(self) -> None:
         super().open()
         if self._replicas.elsewhere is None and self._opener.has_run():
-            self._replicas.announce_stored_run((self._session.show() or {}).get("last_update_us") or 0)
+            stored = self._session.unwanted_run or self._session.show() or {}
+            self._replicas.announce_stored_run(stored.get("last_update_us") or 0)
         self.announce()
 
     def load(self, state: Incoming) -> None:
@@ -183,6 +184,8 @@ class Follower:
         if notes:
             self._run(replica.on_note, notes[-1])
         note, copy = self._last.note, held.of(session)
+        if copy is not None and note.held is not None:  # Rank 0 has freed its copy of the initial weights too.
+            self._inquiry.script.drop_start()
         if self._last.has_loaded:
             step = self._pusher.step_of(session.record.count.updates)
             if copy is not None and copy.step != step and not self._last.has_own_count:  # The count has changed.
@@ -205,7 +208,7 @@ class Follower:
 
     def load(self, state: Incoming) -> None:
         self._last = self._last._replace(loads=self._last.loads + 1)
-        self._inquiry.script.start = self._inquiry.script.start_view = None
+        self._inquiry.script.drop_start()
         if state.header is not None:
             self._pusher.every.load(state.header.every)
         if state.updates is None and self._session.record.is_undecided:

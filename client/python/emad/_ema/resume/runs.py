@@ -33,6 +33,8 @@ class Fingerprint(NamedTuple):
     checksum: int
     is_rounded: bool
     """Whether the weights seem to have been rounded to 16 bits by a checkpoint."""
+    votes: list[int] | None = None
+    """The result of resemblance_votes() for the weights, if it was asked for."""
 
 
 def fingerprint_of(session: Session, weights: Tensors) -> Fingerprint | None:
@@ -102,8 +104,11 @@ def survey(
     is_same_run = is_shared or (state is not None and state.is_own)
     if is_same_run:
         current = replace(current, lineage="same")
-    votes = resemblance_votes(session, values or weights) if is_readable else []
-    excludes_gaps = gaps > 0 and state is None and (-1 in votes or _pushed_each_step(session, step))
+    votes = given.votes if given and values is None else None
+    if votes is None:
+        votes = resemblance_votes(session, values or weights) if is_readable else []
+    may_be_in_gap = is_readable and gaps > 0 and state is None
+    excludes_gaps = may_be_in_gap and (-1 in votes or _pushed_each_step(session, step))
     is_rounded = values is not None and fingerprint is not None and fingerprint.is_rounded
     current = replace(current, has_gaps=gaps > 0, excludes_gaps=excludes_gaps)
     mine = current, archived, sum(votes), is_rounded

@@ -21,7 +21,7 @@ from ..._warn import Once
 from ..record import Phase
 from ..session import Session
 from ..source import Tensors, boxes_in, cpu_copy, map_tensors
-from .runs import Fingerprint, fingerprint_of, parameters_of
+from .runs import Fingerprint, fingerprint_of, parameters_of, resemblance_votes
 
 
 class Observation(NamedTuple):
@@ -84,7 +84,7 @@ class Script:
         It can still identify the run to resume if the script changes the weights afterwards.
         """
         self.first: Fingerprint | None = None
-        """A fingerprint of the weights before the first step, taken only if the script has loaded an EMA state.
+        """A fingerprint of the weights before the first step, taken if no new run can start from them.
 
         When it is set, before_step() does not need to copy the weights.
         """
@@ -114,6 +114,10 @@ class Script:
             copy = copier((one, shared[name]) for name, one in view.items() if name in shared)
             self.start, self.start_view = map_tensors(copy, self._source.named()), {**shared, **map_tensors(copy, view)}
 
+    def drop_start(self) -> None:
+        """Frees the copy of the weights at construction, once other values take its place."""
+        self.start = self.start_view = None
+
     def before_step(self, optimizers: Sequence[Any], may_start_new: Callable[[], bool]) -> None:
         """Records the weights and the optimizer's progress before the first step changes them.
 
@@ -121,6 +125,8 @@ class Script:
         """
         session, optimizers = self._session, [*self._session.living_optimizers(), *optimizers]
         self.forget_trial()
+        reading = session.record.reading
+        is_previewed = reading.version is not None and reading.preview and reading.preview.marks == self.marks()
         self._states.update((one, optim.state_of(one)) for one in optim.innermost(optimizers))
         self._optimizer = self._optimizer or optim.optimizer_facts(optimizers)
         is_compared = session.record.phase is not Phase.FRESH and not session.topology.follows
@@ -129,6 +135,13 @@ class Script:
             self._weights = None if self._written[0] else self.start
             if session.record.phase is Phase.LOADED:
                 self.first = fingerprint_of(session, self.first_weights()) if self._written[0] else self.earlier
+            elif is_previewed:
+                self.first = self.earlier
+            elif self.is_loaded_late():  # A new run would start from the loaded weights.
+                self.drop_start()
+            elif is_compared and self._written[0] and self.start and session.record.mismatch == "none":
+                self.first = fingerprint_of(session, weights := self.first_weights())
+                self.first = self.first and self.first._replace(votes=resemblance_votes(session, weights))
             is_needed = is_compared or (self.is_loaded_late() and may_start_new())
             needs_copy = self._weights is None and self.first is None and is_needed
             if needs_copy:

@@ -6,7 +6,11 @@ Each figure is the peak of its phase. The trainer's part is sampled by a thread,
 
 import contextlib
 import ctypes
+import json
+import os
 import re
+import subprocess
+import sys
 import tempfile
 import threading
 from collections.abc import Callable, Iterator
@@ -14,7 +18,7 @@ from pathlib import Path
 
 import emad.torch
 import torch
-from stand import Daemon, Goal, Row
+from stand import ROOT, Daemon, Goal, Row
 
 GROUP = "host"
 SLACK = 1.03  # for headers, and for Python's own objects
@@ -107,5 +111,42 @@ def rows_of(dtype: torch.dtype, count: int, device: str = "cpu") -> list[Row]:
     return found
 
 
+def job(daemon: Daemon, world: int, *arguments: object) -> dict[str, float]:
+    """Runs memory_job.py with a daemon that has just started, and has stored runs on disk only."""
+    daemon.process.terminate()
+    daemon.process.wait()
+    daemon.come_back()
+    launcher = ["-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={world}"] if world > 1 else []
+    program = Path(__file__).with_name("memory_job.py"), daemon.pid, daemon.folder / "last.pt", *arguments
+    environment = {**os.environ, "PYTHONPATH": str(ROOT / "client/python"), "EMAD_SOCKET": daemon.url}
+    done = subprocess.run(
+        [sys.executable, *launcher, *map(str, program)], env=environment, capture_output=True, text=True, check=True
+    )
+    return json.loads(done.stdout)
+
+
+def later_rows(dtype: torch.dtype, count: int) -> list[Row]:
+    """Jobs that find a stored run, each in processes of its own."""
+    name, found = str(dtype).removeprefix("torch."), []
+    most = 12 + dtype.itemsize
+    with Daemon(keeps=True) as daemon:
+        job(daemon, 1, count, name, "ModelEMA", "new")
+        rerun, resume, ranks = (
+            job(daemon, world, count, name, "ModelEMA", way) for world, way in ((1, "new"), (1, "state"), (4, "state"))
+        )
+    for text, figure, limit in (
+        ("a rerun", rerun["start"], most),
+        ("a resume", resume["start"], most),
+        ("a resume of four DDP ranks", ranks["start"], most),
+        ("validation on four DDP ranks", ranks["validation"], most + 3 * dtype.itemsize),
+    ):
+        goal = Goal(most=limit * SLACK, text=str(limit))
+        found.append(
+            Row(GROUP, f"{name}, {text}", "bytes/parameter", figure, goal=str(goal), reached=goal.reached(figure))
+        )
+    return found
+
+
 def rows(quick: bool) -> list[Row]:
-    return [row for dtype in (torch.float32, torch.bfloat16) for row in rows_of(dtype, 1 << (22 if quick else 26))]
+    dtypes, count = (torch.float32, torch.bfloat16), 1 << (22 if quick else 26)
+    return [row for dtype in dtypes for row in (*rows_of(dtype, count), *later_rows(dtype, count))]

@@ -157,6 +157,8 @@ static void run_summary_finish(struct run_summary *summary)
 {
 	free(summary->kept);
 	free(summary->best);
+	free(summary->seen);
+	summary->seen = NULL;
 	summary->kept = NULL;
 	summary->best = NULL;
 	summary->kept_count = summary->best_count = 0;
@@ -335,6 +337,7 @@ struct stored_directory *inventory_put(struct inventory *inventory, struct store
 	directory->checkpoints = NULL;
 	directory->summary.kept = NULL;
 	directory->summary.best = NULL;
+	directory->summary.seen = NULL;
 	if (!copy)
 		return NULL;
 	index = inventory_find(inventory, copy);

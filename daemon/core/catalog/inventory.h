@@ -28,6 +28,7 @@
 #include "proto/wire/limits.h"
 
 struct generation;
+struct seen_digest;
 
 #define NO_RUN UINT64_MAX /* the id in the label of snapshot= files that belong to no run */
 
@@ -62,6 +63,7 @@ struct run_summary {
 	size_t kept_count, best_count;
 	struct kept_version *kept; /* owned */
 	struct best_score *best;   /* owned; one for each name of a score */
+	struct seen_digest *seen;  /* owned; only the catalog has it, and only of archived runs; else NULL */
 };
 
 struct best_score {

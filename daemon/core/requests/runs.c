@@ -23,6 +23,7 @@
 #include "daemon/core/store/checkpoint.h"
 #include "daemon/core/store/cleanup.h"
 #include "daemon/core/store/job.h"
+#include "daemon/core/store/read_policy.h"
 
 static int name_take(struct call *call, char ret_name[MODEL_NAME_BYTES_MAX + 1])
 {
@@ -125,6 +126,33 @@ int history_handle(struct call *call)
 
 /* ---- recognizing ------------------------------------------------------------------------------------------------- */
 
+/* Of the archived runs whose sums the catalog has, only the one that matches best has to be read. -ENOMEM. */
+static int runs_rule_out(const struct service *service, const char *name, struct job_recognize *search)
+{
+	const struct stored_directory *best = NULL;
+	enum seen_result best_result = SEEN_NOTHING;
+	struct run_list runs = { .items = NULL };
+	int code = catalog_runs(service, name, &runs);
+
+	for (size_t i = 0; !code && i < runs.count; i++) {
+		const struct stored_directory *run = runs.items[i].directory, *loser = run;
+		enum seen_result result;
+
+		if (run->state != STORED_KNOWN || !run->summary.seen)
+			continue;
+		result = seen_digest_find(run->summary.seen, search->weights);
+		if (read_may_match(search, run) && read_matches_better(result, best_result)) {
+			loser = best;
+			best = run;
+			best_result = result;
+		}
+		if (loser && !inventory_put_name(&search->ruled_out, loser))
+			code = -ENOMEM;
+	}
+	run_list_finish(&runs);
+	return code;
+}
+
 static int recognize_submit(struct call *call, const struct model *model)
 {
 	struct store_job *job = store_job_create(JOB_RECOGNIZE, model->name, model);
@@ -134,6 +162,10 @@ static int recognize_submit(struct call *call, const struct model *model)
 	job->recognize.current_id = model->facts.average_id;
 	for (uint32_t r = 0; r < model->world; r++)
 		job->recognize.weights += model->ranks[r].trainer.recognition.weights;
+	if (runs_rule_out(call->service, model->name, &job->recognize) != 0) {
+		store_job_destroy(job);
+		return -ENOMEM;
+	}
 	return store_submit_for(call, job);
 }
 

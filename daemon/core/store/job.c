@@ -44,6 +44,8 @@ void store_job_destroy(struct store_job *job)
 		free(job->find.manifest);
 	} else if (job->kind == JOB_DELETE) {
 		inventory_finish(&job->deletion.expected);
+	} else if (job->kind == JOB_RECOGNIZE) {
+		inventory_finish(&job->recognize.ruled_out);
 	} else if (job->kind == JOB_UNDO) {
 		free(job->undo.noted);
 		free(job->undo.tasks);

@@ -192,6 +192,7 @@ struct job_snapshots {
 struct job_recognize {
 	uint64_t weights; /* their sum */
 	uint64_t current_id;
+	struct inventory ruled_out; /* owned; the names of runs that cannot be the answer */
 	enum seen_result result;
 	uint64_t run_id, step, last_step; /* results: the run, the step of the snapshot, and the run's newest step */
 };

@@ -79,7 +79,7 @@ void plan_save(struct store_plan *plan);
 /* JOB_SNAPSHOT and JOB_REWIND have no steps here, but fail if another run has the name on disk. */
 void plan_snapshots_check(struct store_plan *plan);
 
-/* JOB_RECOGNIZE has no steps either, but reads all runs. */
+/* JOB_RECOGNIZE has no steps either, but reads the runs that the catalog has not ruled out. */
 void plan_recognize(struct store_plan *plan);
 
 /* JOB_RESTORE, JOB_REMOVE and JOB_DELETE. */

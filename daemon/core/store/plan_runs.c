@@ -10,7 +10,13 @@
 
 void plan_recognize(struct store_plan *plan)
 {
-	(void)plan_knows(plan, STORED_CHECKPOINTS);
+	const struct inventory *inventory = &plan->survey->inventory;
+	const size_t end = inventory_end(inventory, plan->job->name);
+
+	plan->wants_listed[STORED_CHECKPOINTS] = !plan->survey->is_listed[STORED_CHECKPOINTS];
+	for (size_t i = inventory_seek(inventory, plan->job->name, 0); i < end; i++)
+		if (inventory_find(&plan->job->recognize.ruled_out, inventory->items[i]) == SIZE_MAX)
+			(void)plan_find_like(plan, inventory->items[i]);
 }
 
 /* ---- restoring --------------------------------------------------------------------------------------------------- */
@@ -257,8 +263,7 @@ void plan_delete(struct store_plan *plan)
 		    (!now || now->state != seen->state || now->summary.run.id != seen->summary.run.id ||
 		     now->summary.version != seen->summary.version))
 			plan->error = reason_set(&plan->reason, STATUS_EBUSY,
-			                         "'%s' has changed during the request: try again",
-						 seen->name);
+						 "'%s' has changed during the request: try again", seen->name);
 	}
 	if (plan_is_complete(plan) && !plan->error)
 		selected_delete(plan);

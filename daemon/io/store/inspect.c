@@ -77,7 +77,7 @@ static void id_derive(struct run_summary *summary)
 }
 
 /* Summarizes the newest checkpoint that is not damaged. */
-static int summary_read(const struct files_place *place, int fd, const struct files_names *names,
+static int summary_read(const struct files_place *place, int fd, const struct files_names *names, bool wants_seen,
 			struct stored_directory *directory, struct reason *reason)
 {
 	struct generation *manifest = malloc(sizeof *manifest);
@@ -96,6 +96,9 @@ static int summary_read(const struct files_place *place, int fd, const struct fi
 		code = run_summary_make(manifest, &directory->summary);
 		if (!code && directory->summary.lacks_id && !directory->is_in_place)
 			id_derive(&directory->summary);
+		/* Without memory for the digest, a search reads the manifest. */
+		if (!code && wants_seen)
+			directory->summary.seen = seen_digest_make(manifest->seen, manifest->step);
 		directory->is_copy = strcmp(manifest->model, directory->model) != 0;
 		generation_finish(manifest);
 		if (!code)
@@ -160,7 +163,8 @@ static int checkpoints_inspect(const struct workspace *workspace, enum audience 
 	else if (!code && names.count == 0)
 		code = files_directory_list(place, measure.fd, directory->name, displaced_note, directory, reason);
 	if (!code) {
-		code = summary_read(place, measure.fd, &names, directory, reason);
+		code = summary_read(place, measure.fd, &names, audience == FOR_CATALOG && directory->archived_s > 0,
+				    directory, reason);
 		if (checkpoints_name(&names, directory) != 0)
 			code = -ENOMEM;
 		if (audience == FOR_PLAN)
@@ -184,11 +188,33 @@ static bool is_foreign(const struct snapshot_directory *open, const char *profil
 	       strcmp(written, profile) != 0;
 }
 
+/*
+ * Adds up the sizes of snapshot= files. They are all equal unless the tensors have changed, so after a write the first
+ * and the last are enough. The inspection that follows a scan measures each.
+ */
+static void snapshots_measure(const struct snapshot_directory *open, struct stored_directory *directory)
+{
+	const struct files_place *place = open->workspace->place;
+	struct measure measure = {.place = place, .fd = open->fd, .directory = directory};
+	char name[RETENTION_NAME_BYTES], last[RETENTION_NAME_BYTES];
+	uint64_t bytes, last_bytes, ignored;
+
+	retention_name_write(open->steps.items[0].step, name);
+	retention_name_write(directory->summary.step, last);
+	if (open->workspace->job->kind != JOB_INSPECT && files_file_look(place, open->fd, name, &bytes, &ignored) &&
+	    files_file_look(place, open->fd, last, &last_bytes, &directory->written_us) && bytes == last_bytes) {
+		directory->bytes = bytes * open->steps.count;
+		return;
+	}
+	for (size_t i = 0; i < open->steps.count; i++) {
+		retention_name_write(open->steps.items[i].step, name);
+		(void)file_measure(&measure, name);
+	}
+}
+
 static int snapshots_inspect(struct workspace *workspace, enum audience audience, struct stored_directory *directory,
 			     struct reason *reason)
 {
-	struct measure measure = {.place = workspace->place, .directory = directory};
-	char name[RETENTION_NAME_BYTES];
 	struct snapshot_directory open;
 	int code = workspace_snapshots(workspace, directory->model, false, reason);
 
@@ -197,12 +223,10 @@ static int snapshots_inspect(struct workspace *workspace, enum audience audience
 	code = snapshot_directory_open(workspace, directory->name, false, reason, &open);
 	if (!code && is_foreign(&open, directory->summary.profiles[0]))
 		code = -ENOENT;
-	measure.fd = open.fd;
-	for (size_t i = 0; !code && i < open.steps.count; i++) {
-		directory->summary.step = open.steps.items[i].step;
-		retention_name_write(directory->summary.step, name);
+	if (!code && open.steps.count > 0) {
+		directory->summary.step = open.steps.items[open.steps.count - 1].step;
 		if (audience == FOR_CATALOG)
-			(void)file_measure(&measure, name);
+			snapshots_measure(&open, directory);
 	}
 	directory->first_step = open.steps.count > 0 ? open.steps.items[0].step : NO_STEP;
 	directory->summary.run = open.owner;

@@ -106,6 +106,7 @@ static int run_recognize(const struct workspace *workspace, const struct stored_
 		workspace->place->calls->close(fd);
 	}
 	if (!code) {
+		ret_answer->step = 0;
 		ret_answer->run_id = directory->summary.run.id;
 		ret_answer->last_step = newest.step;
 		ret_answer->result = seen_find(manifest->seen, newest.step, ret_answer->weights, &ret_answer->step);
@@ -129,7 +130,7 @@ int files_runs_recognize(const struct files_place *place, struct store_job *job)
 	best->result = SEEN_NOTHING;
 	for (size_t i = 0; !code && i < runs.count; i++) {
 		const struct stored_directory *directory = runs.items[i].directory;
-		struct job_recognize answer = {.weights = best->weights, .current_id = best->current_id};
+		struct job_recognize answer = *best;
 
 		if (!read_may_match(best, directory))
 			continue;

@@ -136,6 +136,35 @@ enum seen_result seen_find(const struct seen_record *record, uint64_t step, uint
 	return SEEN_FIRST;
 }
 
+struct seen_digest *seen_digest_make(const struct seen_record *record, uint64_t step)
+{
+	const uint64_t all = record ? record->count : 0;
+	const uint32_t count = all < SEEN_COUNT ? (uint32_t)all : SEEN_COUNT;
+	struct seen_digest *digest = calloc(1, sizeof *digest + count * sizeof *digest->sums);
+	uint64_t first_step;
+
+	if (!digest || count == 0)
+		return digest;
+	digest->count = count;
+	digest->first = (uint32_t)(record->first >> 32);
+	digest->first_result = seen_find(record, step, digest->first, &first_step);
+	for (uint32_t i = 0; i < count; i++)
+		digest->sums[i] = (uint32_t)(record->entries[i] >> 32);
+	return digest;
+}
+
+enum seen_result seen_digest_find(const struct seen_digest *digest, uint64_t sum)
+{
+	const uint32_t wanted = (uint32_t)(entry_of(0, sum) >> 32);
+
+	if (wanted == digest->first)
+		return digest->first_result;
+	for (uint32_t i = 0; i < digest->count; i++)
+		if (digest->sums[i] == wanted)
+			return SEEN_EARLIER;
+	return digest->count > 0 ? SEEN_NOT : SEEN_NOTHING;
+}
+
 void seen_end_at(struct seen_record *record, uint64_t step)
 {
 	uint64_t count = record ? record->count : 0;

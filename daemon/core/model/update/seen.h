@@ -47,6 +47,20 @@ void seen_pass(struct model *model, uint32_t rank, uint64_t step, uint32_t stage
  */
 enum seen_result seen_find(const struct seen_record *record, uint64_t step, uint64_t sum, uint64_t *ret_step);
 
+/* The sums of a record without their steps. The catalog keeps this of archived runs, so that a search reads few of them. */
+struct seen_digest {
+	uint32_t first;                /* 0: not known */
+	enum seen_result first_result; /* of seen_find for those weights */
+	uint32_t count;
+	uint32_t sums[];
+};
+
+/* step: as in seen_find. The caller frees the result. NULL: no memory. */
+struct seen_digest *seen_digest_make(const struct seen_record *record, uint64_t step);
+
+/* As seen_find, but it may say SEEN_EARLIER for SEEN_NEWEST. */
+enum seen_result seen_digest_find(const struct seen_digest *digest, uint64_t sum);
+
 /*
  * Forgets the snapshots after a step, so that the record has only those in the past of the next version. If it lacks
  * that step, no weights are the newest ones from now on.

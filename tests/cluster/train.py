@@ -42,6 +42,24 @@ def train(name, steps=10**9, mib=0.02, pause=0.5, at=0):
             trainer.flush()
 
 
+def push_and_score(trainer, client, steps):
+    """Pushes steps of a model of 1 MiB. Each has a better score than all before."""
+    for step in steps:
+        trainer.push(step, {"w": numpy.full(2**18, step, numpy.float32)}, wait=True)
+        with client.view(trainer.model) as view:
+            view.score(accuracy=step)
+        report(step=step)
+
+
+def train_with_scores(name, first_steps, last_steps):
+    """Stops itself between the two ranges of steps. SIGCONT lets it continue."""
+    weights = {"w": numpy.zeros(2**18, numpy.float32)}
+    with emad.Client() as client, client.trainer(name, weights, profiles={"ema": "constant:decay=0.99"}) as trainer:
+        push_and_score(trainer, client, first_steps)
+        os.kill(os.getpid(), signal.SIGSTOP)
+        push_and_score(trainer, client, last_steps)
+
+
 def make_runs(count, folder):
     os.environ["EMAD_STATE_DIR"] = folder
     weights = {"w": numpy.zeros(4, numpy.float32)}

@@ -17,11 +17,12 @@ from ._base.abi import (
     CScore,
     CScored,
 )
+from ._base.on_disk import reported_warnings
 from ._base.waiting import Deadline
 from ._connection import Connection, link_of
-from ._errors import AwayError, LimitError, NoModelError, NoVersionError, ShutdownError
+from ._errors import AwayError, Error, LimitError, NoModelError, NoVersionError, ShutdownError
 from ._errors import NameError as InvalidNameError
-from ._warn import MetricWarning, warn
+from ._warn import DaemonWarning, MetricWarning, warn
 
 _log = logging.getLogger("emad")
 _Result = TypeVar("_Result")
@@ -246,24 +247,37 @@ def _send(
             continue
         kept.add(name)
         if found.warning:
-            warn(f"'{version.model}': {name}={value:g} is the best so far, but {found.warning.decode()}", MetricWarning)
+            _warn_unwritten(version, f"{name}={value:g}", bool(found.is_best), found.warning.decode())
         elif found.is_best or not is_best:
             repeated, is_best = members, bool(found.is_best)
     if repeated:
         with contextlib.suppress(NoVersionError, NoModelError):  # training was rolled back between the two requests
             # The requests above set is_followed, so they did not wait for the disk. Repeat one without that flag, which
             # has all the scores written.
-            warning = _ask(version, waits=waits, **repeated).warning
-            if warning:
-                state = "the best so far" if is_best else "recorded"
-                warn(
-                    f"'{version.model}': {repeated['name'].decode()}={repeated['value']:g} is {state}, but "
-                    f"{warning.decode()}",
-                    MetricWarning,
-                )
+            if warning := _ask(version, waits=waits, **repeated).warning:
+                score = f"{repeated['name'].decode()}={repeated['value']:g}"
+                _warn_unwritten(version, score, is_best, warning.decode())
     if failure:
         warn(f"some scores of '{version.model}' were not saved: {failure}", MetricWarning)
     return kept
+
+
+def _warn_unwritten(version: Version, score: str, is_best: bool, cause: str) -> None:
+    """Warns that a score or its version is not on disk. A lack of disk space is reported only once."""
+    reported = reported_warnings(link_of(version.client), version.model)
+    if cause not in reported.texts and cause != _space_warning(version):
+        warn(
+            f"'{version.model}': {score} is {'the best so far' if is_best else 'recorded'}, but {cause}", MetricWarning
+        )
+    elif reported.take(cause) and not reported.is_left_to_rank_0:
+        warn(f"'{version.model}': {cause}", DaemonWarning)
+
+
+def _space_warning(version: Version) -> str | None:
+    try:
+        return (version.client.show(version.model)["checkpoint"] or {}).get("space_warning")
+    except Error:
+        return None
 
 
 def _ask(version: Version, kept_as: Any = None, waits: bool = True, **members: Any) -> CScored:

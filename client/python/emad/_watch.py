@@ -16,7 +16,8 @@ from typing import Any, Callable, Dict, Iterator, List, Optional, Sequence, Tupl
 
 from . import _library, _scores
 from ._base.abi import CDue
-from ._connection import Connection
+from ._base.on_disk import reported_warnings
+from ._connection import Connection, link_of
 from ._errors import AwayError, BusyError, NoModelError, NoProfileError, NoVersionError, RevokedError, ShutdownError, VersionError
 from ._errors import TimeoutError as EmadTimeoutError
 from ._scores import RESTART_SECONDS
@@ -205,7 +206,8 @@ def _keep(view: View, versions: List[_scores.Version], warned: set[str]) -> Opti
         return None
     for text in warnings - warned:
         warned.add(text)
-        warn(text)
+        if any([reported_warnings(link_of(one.client), one.model).take(text) for one in versions]):
+            warn(text)
     return kept[0].model
 
 
@@ -229,6 +231,10 @@ def _kept_view(
             found.close()
             reason = "training was resumed or rolled back to an earlier step, so the EMA of this step was replaced"
         except (NoVersionError, NoModelError, EmadTimeoutError) as error:
+            # The disk had no room for the version, and training has overwritten it. A newer one is better than none.
+            if source == model and not is_later:
+                with contextlib.suppress(NoVersionError, NoModelError, EmadTimeoutError):
+                    return view_of(model, profile, min_step=step + 1, timeout=0, **options)
             reason = str(error)
         except (AwayError, ShutdownError, BusyError, RevokedError):
             if time.monotonic() >= due:

@@ -422,7 +422,7 @@ static json_t *checkpoint_members(bool *whole, const struct service *service, co
 	report_put(whole, row, "step", exists ? report_number(checkpoint->step) : json_null());
 	report_put(whole, row, "written_us", written_us ? report_number(written_us) : json_null());
 	report_put(whole, row, "keep", report_number(checkpoint_keep_setting(&service->settings, model)));
-	report_put(whole, row, "writing", json_boolean(checkpoint->writing));
+	report_put(whole, row, "writing", json_boolean(checkpoint->writing || model->scored.writing));
 	report_put(whole, row, "failures", report_number(checkpoint->failure_count));
 	report_put(whole, row, "error", checkpoint->error.text[0] ? json_string(checkpoint->error.text) : json_null());
 	report_put(whole, row, "space_warning", room_warning(model) ? json_string(room_warning(model)) : json_null());

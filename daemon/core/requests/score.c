@@ -15,6 +15,7 @@
 #include "daemon/core/store/catalog_scan.h"
 #include "daemon/core/store/checkpoint.h"
 #include "daemon/core/store/job.h"
+#include "daemon/core/store/room.h"
 #include "daemon/core/store/scored.h"
 #include "proto/util/shell_word.h"
 
@@ -184,12 +185,28 @@ static int catalog_await(struct call *call, struct model *model)
 
 static void unwritten_warn(const struct call *call, const struct model *model, bool is_best, struct reason *ret_warning)
 {
-	if (model->checkpoint.revision == model->saved_state.revision)
+	const bool is_failing = model->checkpoint.failure_count > 0;
+	const char *no_room = is_failing && model->checkpoint.lacked_room ? room_warning(model) : NULL;
+
+	/* Only the last score of a validation finds out whether there is room again. */
+	if (model->checkpoint.revision == model->saved_state.revision || (no_room && !is_durable(call)))
 		return;
-	if (model->checkpoint.failure_count > 0 && (is_best || is_durable(call)))
+	if (no_room)
+		reason_set(ret_warning, 0, "%s", no_room);
+	else if (is_failing && (is_best || is_durable(call)))
 		reason_set(ret_warning, 0, "the score is not on disk yet, and the daemon tries again: %s", model->checkpoint.error.text);
 	else if (is_durable(call) && !call->request->keep)
 		reason_set(ret_warning, 0, "the score is not on disk yet: it is written with the first checkpoint after the next update");
+}
+
+/* Whether a lack of room is only worth a warning. An evaluator must not fail for the sake of the reserve. */
+static bool is_skipped(const struct call *call, const struct model *model, int code)
+{
+	const struct store_job *job = store_earlier_result(call, JOB_SAVE);
+
+	if ((code != -ENOSPC && code != -EDQUOT) || !job || !room_warning(model))
+		return false;
+	return call->request->present & REQUEST_HAS(score) || job->room.refusal == ROOM_RESERVED;
 }
 
 int score_handle(struct call *call)
@@ -222,6 +239,11 @@ int score_handle(struct call *call)
 		code = checkpoint_await_metadata(call, model, false);
 	/* The sender of a score that a kill has lost prefers no score to a best one without its version. */
 	is_refused = is_refused || (call->request->keep && code == STATUS_ENOVERSION);
+	if (!is_refused && is_skipped(call, model, code)) {
+		reason_set(&why, 0, "%s", room_warning(model));
+		is_refused = true;
+		code = 0;
+	}
 	if (code == CALL_WAIT || (code && (!has_score || is_refused)))
 		return code;
 	/* A version that cannot be kept still gets its score. */
@@ -232,7 +254,7 @@ int score_handle(struct call *call)
 		return code;
 	if (has_score && !why.text[0])
 		unwritten_warn(call, model, is_best, &why);
-	if (!has_score && growth_lacks_slot(model))
+	if (!has_score && !why.text[0] && growth_lacks_slot(model))
 		reason_set(&why, 0,
 		           "training pauses while a scored version is written, because '%s' has no memory for an "
 		           "extra copy of the EMA: %s",
@@ -240,7 +262,7 @@ int score_handle(struct call *call)
 		           model->versions.hollow ? "free some memory, or raise memory-max in emad.conf" : "raise slots=");
 	reply_set(&reply, step, call->request->step);
 	reply_set(&reply, best, is_best);
-	/* If the disk keeps the best version of an earlier pass over the step, this one is only in memory. */
+	/* Without room, or if the disk keeps the best version of an earlier pass over the step, this one is only in memory. */
 	if (!has_score)
 		reply_set(&reply, model, text_of(!is_refused && version_name_write(model->name, call->request->step, kept) ? kept : model->name));
 	if (why.text[0])

@@ -69,8 +69,8 @@ bool room_drop_spares(struct service *service, struct model *model)
 	struct kept_version kept, next;
 	bool has_dropped = false;
 
-	/* A load that may still be undone must not cost the run anything. */
-	if (!model->room.is_short || model->facts.provisional)
+	/* A load may still be undone, and the write of a pending best may still fail. */
+	if (!model->room.is_short || model->facts.provisional || scores_pending(model->facts.scores) != NO_STEP)
 		return false;
 	/* The version that was kept last stays, because its evaluation may not have ended. */
 	for (size_t k = 0; scores_read_kept(model->facts.scores, k + 1, &next);) {

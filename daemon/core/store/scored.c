@@ -13,6 +13,7 @@
 #include "daemon/core/state/call_state.h"
 #include "daemon/core/store/checkpoint.h"
 #include "daemon/core/store/cleanup.h"
+#include "daemon/core/store/room.h"
 #include "daemon/core/store/save.h"
 
 /*
@@ -181,9 +182,15 @@ static void written(struct service *service, const struct instant *now, struct m
 	const uint64_t step = job->save.name.step;
 	const bool was_pending = step == scores_pending(scores);
 
-	model->scored.writing = NULL;
 	if (was_pending)
 		scores_forget_kept(scores, step);
+	if (room_retry(service, now, model, job)) {
+		/* This needs no memory, because the list had the version a moment ago. */
+		if (was_pending)
+			(void)scores_note_pending(scores, step, job->save.run.id);
+		return;
+	}
+	model->scored.writing = NULL;
 	if (job->status == 0) {
 		service->counters.checkpoints_written++;
 		load_note_forget(service, job->name);
@@ -212,6 +219,7 @@ static struct store_job *write_prepare(struct service *service, struct model *mo
 	struct store_job *job = save_job_create(service, model, slot, SAVE_VERSION);
 
 	if (job) {
+		room_reserve(service, model, job);
 		job->done = written;
 		model->scored.writing = job;
 	}
@@ -346,6 +354,7 @@ void scored_settle(struct service *service, const struct instant *now, struct mo
 {
 	struct kept_version version;
 
+	(void)room_drop_spares(service, model);
 	while (scores_pending(model->facts.scores) == NO_STEP && scores_drop(model->facts.scores, &version))
 		cleanup_drop_version(service, model, &version);
 	cleanup_versions(service, now, model);

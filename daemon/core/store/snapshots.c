@@ -16,6 +16,7 @@
 #include "daemon/core/model/scores.h"
 #include "daemon/core/state/service_state.h"
 #include "daemon/core/store/job.h"
+#include "daemon/core/store/room.h"
 
 /* Of three slots one has the newest version, one is written by updates, and one is on its way to disk. In a fourth a version can wait. */
 enum { SLOT_COUNT_MIN = 3, SLOT_COUNT_WAITING = 4 };
@@ -213,6 +214,7 @@ static int write_begin(struct service *service, const struct instant *now, struc
 		};
 	}
 	begun_note(model, profiles, job->snapshots.step);
+	room_reserve(service, model, job);
 	job->done = written;
 	model->snapshots.writing = true;
 	store_submit(service, now, job);
@@ -457,6 +459,8 @@ static void written(struct service *service, const struct instant *now, struct m
 	struct snapshots *snapshots = &model->snapshots;
 	uint64_t written_count = service->counters.snapshots_written;
 
+	if (room_retry(service, now, model, job))
+		return;
 	for (uint32_t i = 0; i < job->snapshots.count; i++) {
 		const struct snapshot_file *item = &job->snapshots.items[i];
 

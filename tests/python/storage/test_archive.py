@@ -185,7 +185,9 @@ def test_a_training_that_starts_anew_moves_the_old_files_aside(keeper, emactl):
     assert steps(directory / aside[0]) == [10, 20, 30, 40]
 
 
+@pytest.mark.filterwarnings("ignore:.*was not written")
 def test_a_full_disk_is_told_and_training_goes_on(small_disk, keeper):
+    keeper.configuration.write_text("[checkpoint]\nkeep-free=0\n")
     keeper.start()
     with emad.Client(keeper.url) as client:
         with client.trainer("net", weights(0), profiles={"ema": "power:std=.1,snapshot=1"}) as trainer:

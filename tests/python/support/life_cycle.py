@@ -337,7 +337,8 @@ class Episode:
             self.evaluations[name].score_count += 1
         if run.best is not version:
             run.expect_best(best)
-        if warned:
+        # A client is warned only once that the disk is full.
+        if warned or (self.is_full and self.client.show(name)["checkpoint"]["space_warning"]):
             run.unkept.add(version)
             run.unwritten_scores.add(version)
             return
@@ -549,6 +550,11 @@ class Episode:
             while True:
                 filler.write(bytes(1 << 20))
         self.is_full = True
+        # A run that finds no room gives up all versions but its best one and its latest.
+        for run in (run for reference in self.names.values() for run in reference.runs):
+            run.records = [version for version in run.records if version is run.best]
+        for evaluation in self.evaluations.values():
+            evaluation.is_kept = evaluation.is_kept and not evaluation.score_count
 
     def free_disk(self, _):
         require(self.is_full)

@@ -25,6 +25,16 @@ _SHARD_EXTRA = 4  # the checkpoints that a shard may keep beyond that; see daemo
 # EVALUATED_COUNT_MAX + FORMER_BEST_COUNT_MAX in daemon/core/model/scores.h.
 _OTHER_SCORED = 7
 
+_WITHOUT_SNAPSHOTS = "The run's checkpoints take up to %(total)s of disk%(where)s. "
+_WITH_SNAPSHOTS = (
+    "With %(count)d snapshots the run takes up to %(total)s of disk%(where)s. That includes %(checkpoints)s of "
+    "checkpoints, and %(disk)s for each snapshot. "
+)
+_SCORES_AND_ADVICE = (
+    "Scores add %(best)s per metric, and up to %(scored)s for other evaluated versions. %(earlier)sEMAD_STATE_DIR "
+    "chooses another directory"
+)
+
 
 class Client(Protocol):
     """The methods of emad.Client that are used here. Importing that class would be circular."""
@@ -55,6 +65,14 @@ class Estimate(NamedTuple):
         return self.checkpoints + _SNAPSHOTS * self.snapshot
 
 
+class Preface(NamedTuple):
+    text: str
+    """Sentences with logging's %(name)s placeholders."""
+    values: Mapping[str, object]
+    is_notable: bool
+    """Whether these sentences alone are worth showing."""
+
+
 _estimates: dict[str, Estimate] = {}  # By name, for the runs that this process trains as rank 0.
 
 
@@ -69,8 +87,7 @@ def log_start(
     model: str,
     factors: tuple[float, float] = (1, 1),
     is_scored: bool = False,
-    preface: str = "",
-    is_notable: bool = False,
+    preface: Preface | None = None,
 ) -> None:
     """Logs what the run will take on disk. The line is shown by default only if the run is sizeable.
 
@@ -79,8 +96,7 @@ def log_start(
         model: The run's name.
         factors: How many times as much all nodes store as this one: of checkpoints, and of other versions.
         is_scored: Whether the run is expected to get scores.
-        preface: Sentences about other costs, with which the line begins.
-        is_notable: Whether the preface alone is worth showing.
+        preface: Other costs, with which the line begins.
     """
     try:
         shown = client.show(model, _ANSWER_SECONDS)
@@ -89,10 +105,32 @@ def log_start(
     if not shown.get("checkpoint"):
         return
     estimate = _estimates[model] = _estimate(shown, factors, is_scored, not client.is_remote)
-    if estimate.is_sizeable or preface:
-        level = logging.WARNING if estimate.is_sizeable or is_notable else logging.INFO
-        text = "%s: %s%s. %sEMAD_STATE_DIR chooses another directory"
-        _log.log(level, text, model, preface, _outlook(estimate), _earlier_runs(client, model, estimate))
+    if not (estimate.is_sizeable or preface):
+        return
+    first, values, is_notable = preface or Preface("", {}, is_notable=False)
+    nodes, free = (
+        " for all nodes" if estimate.node_factor > 1 else "",
+        _free_bytes(estimate.directory, estimate.is_local),
+    )
+    sizes = {
+        "total": estimate.total,
+        "checkpoints": estimate.checkpoints,
+        "disk": estimate.snapshot,
+        "best": estimate.version,
+        "scored": _OTHER_SCORED * estimate.version,
+    }
+    _log.log(
+        logging.WARNING if estimate.is_sizeable or is_notable else logging.INFO,
+        "%(model)s: " + first + (_WITH_SNAPSHOTS if estimate.snapshot else _WITHOUT_SNAPSHOTS) + _SCORES_AND_ADVICE,
+        {
+            **values,
+            **{key: size(count) for key, count in sizes.items()},
+            "model": model,
+            "count": _SNAPSHOTS,
+            "where": f"{nodes} in {estimate.directory}" + ("" if free is None else f", where {size(free)} are free"),
+            "earlier": _earlier_runs(client, model, estimate),
+        },
+    )
 
 
 def log_end(model: str, shown: Mapping[str, Any]) -> None:
@@ -144,21 +182,6 @@ def _free_bytes(directory: str, is_local: bool) -> int | None:
 def _is_sizeable(count: float, directory: str, is_local: bool) -> bool:
     free = _free_bytes(directory, is_local)
     return count >= _SIZEABLE_BYTES or (free is not None and count >= _SIZEABLE_SHARE * free)
-
-
-def _outlook(estimate: Estimate) -> str:
-    free = _free_bytes(estimate.directory, estimate.is_local)
-    nodes = " for all nodes" if estimate.node_factor > 1 else ""
-    where = f"{nodes} in {estimate.directory}" + ("" if free is None else f", where {size(free)} are free")
-    if estimate.snapshot:
-        run = (
-            f"With {_SNAPSHOTS} snapshots the run takes up to {size(estimate.total)} of disk{where}. That includes "
-            f"{size(estimate.checkpoints)} of checkpoints, and {size(estimate.snapshot)} for each snapshot"
-        )
-    else:
-        run = f"The run's checkpoints take up to {size(estimate.total)} of disk{where}"
-    others = size(_OTHER_SCORED * estimate.version)
-    return f"{run}. Scores add {size(estimate.version)} per metric, and up to {others} for other evaluated versions"
 
 
 def _earlier_runs(client: Client, model: str, estimate: Estimate) -> str:

@@ -34,15 +34,31 @@ _NO_ANSWER = (Error, OSError, LookupError, ValueError)
 # two in either order, and the second must not repeat the warning.
 _causes_at_close: set[str] = set()
 _causes_at_exit: set[str] = set()
-_reported: weakref.WeakKeyDictionary[object, dict[str, set[str]]] = weakref.WeakKeyDictionary()
 
 
-def reported_warnings(link: object, model: str) -> set[str]:
-    """Returns the daemon's warnings about a model that were shown to the user of a connection.
+class Reported:
+    """The daemon's warnings about one model that the user of a connection has seen.
 
     The daemon gives the same warning about disk space to a push, to a score and at the end. It is shown only once.
     """
-    return _reported.setdefault(link, {}).setdefault(model, set())
+
+    def __init__(self) -> None:
+        self.texts: set[str] = set()
+        self.is_left_to_rank_0 = False
+        """Whether this rank leaves it to another to show that warning for a score."""
+
+    def take(self, text: str) -> bool:
+        """Returns whether the text is new. The caller shows it if so."""
+        is_new = text not in self.texts
+        self.texts.add(text)
+        return is_new
+
+
+_reported: weakref.WeakKeyDictionary[object, dict[str, Reported]] = weakref.WeakKeyDictionary()
+
+
+def reported_warnings(link: object, model: str) -> Reported:
+    return _reported.setdefault(link, {}).setdefault(model, Reported())
 
 
 class _Link(Protocol):
@@ -105,8 +121,7 @@ class DiskCheck:
         space_warning = checkpoint.get("space_warning")
         if checkpoint["failures"] and not has_other_trainer:
             self._warn(checkpoint, checkpoint["error"] or "")
-        elif space_warning and self._rank == 0 and space_warning not in self._told:
-            self._told.add(space_warning)
+        elif space_warning and self._rank == 0 and self._told.take(space_warning):
             _log.warning("'%s': %s", self._name, space_warning)
         log_end(self._name, shown)
         return None

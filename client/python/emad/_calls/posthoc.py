@@ -7,7 +7,7 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from .._base.disk_usage import Client, log_start, size
+from .._base.disk_usage import Client, Preface, log_start, size
 from .._errors import Error
 from .._push.arguments import whole_number
 from .._ranks.node_boxes import MARK
@@ -61,9 +61,15 @@ def report_cost(
                 UsageWarning,
             )
         count = sum(profile["image_bytes"] for profile in rows)
-        each = " on each node" if factors[0] > 1 else ""
-        preface = (
-            f"posthoc= takes {size(2 * count)} more CPU memory{each} ({size(3 * count)} while a snapshot is written), "
-            f"and writes a snapshot every {interval} steps. "
+        preface = Preface(
+            "posthoc= takes %(memory)s more CPU memory%(each)s (%(peak)s while a snapshot is written), and writes a "
+            "snapshot every %(interval)d steps. ",
+            {
+                "memory": size(2 * count),
+                "peak": size(3 * count),
+                "each": " on each node" if factors[0] > 1 else "",
+                "interval": interval,
+            },
+            is_notable=count >= _NOTABLE_BYTES,
         )
-        log_start(client, model, factors, is_scored, preface, is_notable=count >= _NOTABLE_BYTES)
+        log_start(client, model, factors, is_scored, preface)

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 from .. import _scores
 from .._base.abi import CScore
+from .._base.on_disk import reported_warnings
 from .._client import Exported, tell_overflow
 from .._connection import link_of
 from .._group.nodes_save import save_parts
@@ -83,6 +84,7 @@ class Exporter:
     def score(self, scores: Mapping[str, Any], profile: str | None, lower: _scores.Lower, waits: bool) -> int:
         """Stores the scores for the EMA's current version, and returns that version's step."""
         session, topology, resumer = self._session, self._session.topology, self._resumer
+        reported_warnings(link_of(session.client), session.name).is_left_to_rank_0 = not topology.is_first
         self._sync()
         is_shard = topology.plan is not None and not (topology.has_other_nodes and resumer.held is None)
         if topology.follows:

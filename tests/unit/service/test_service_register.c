@@ -139,16 +139,19 @@ START_TEST(a_registration_asks_for_the_memory_of_the_first_step_too)
 
 	for (size_t i = 0; i < 3; i++) {
 		struct fake_trainer trainer = trainer_of(0, 1);
+		uint64_t needed;
 
 		trainer.model = i == 0 ? "net" : i == 1 ? "other" : "third";
 		trainer.first_step = cases[i];
 		(void)fake_host_expect(&host, fake_trainer_register(&trainer), 0);
 		/* The trainer will need a stage and what it says; if it says nothing, as much again for gradients. */
-		ck_assert_uint_eq(host.first_step_bytes, net()->payload_bytes + (cases[i] ? *cases[i] : net()->payload_bytes));
-		/* The memory of a model that is replaced will be free by then. */
+		needed = net()->payload_bytes + (cases[i] ? *cases[i] : net()->payload_bytes);
+		ck_assert_uint_eq(host.first_step_bytes, needed);
+		/* A replaced model has given its memory back before the host checks what is free. */
 		trainer.resume = "never";
+		host.first_step_bytes = 0;
 		(void)fake_host_expect(&host, fake_trainer_register(&trainer), 0);
-		ck_assert_uint_eq(host.first_step_bytes, 0);
+		ck_assert_uint_eq(host.first_step_bytes, needed);
 	}
 }
 END_TEST

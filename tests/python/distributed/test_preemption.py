@@ -52,7 +52,7 @@ def draw_life(seed):
     hosts, first, saves, launches = HOSTS[: draw.choice([1, 2, 2, 2, 3])], 0, [], []
     ranks_per_node, has_optimizer, count = draw.choice([1, 1, 2]), draw.random() < 0.8, draw.choice([3, 3, 4])
     # A job that evaluates at a fixed interval scores abandoned steps again, so several versions have the same step.
-    # A DDP node that has missed a launch cannot tell them apart unless the state names the run (see distributed.md).
+    # A DDP node that has missed a launch cannot tell them apart unless the state names the run (see multi-node.md).
     scores_regularly = seed % 2 == 1 and (parallelism, disks, options["posthoc"]) != ("ddp", "local", None)
     for number in range(count):
         last = first // 8 * 8 + draw.choice([16, 24])

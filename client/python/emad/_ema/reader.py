@@ -387,7 +387,7 @@ class Reader:
                 # The daemon had lost the run, and the trainer has registered again. The next update warns about that.
                 trainer.flush(timeout)
         except RefusedError as error:
-            warn(f"'{session.name}': {error}; the EMA continues without that update", DaemonWarning)
+            warn(f"'{session.name}': {error}", DaemonWarning)
 
     def _flush_with_others(self, timeout: float | None) -> None:
         """Like _flush(), but if `timeout` is None, it waits longer for late ranks, which may be saving a checkpoint."""

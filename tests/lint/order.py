@@ -232,6 +232,16 @@ def check_store_keys(files: dict[str, str]) -> list[str]:
     ]
 
 
+def check_reading(files: dict[str, str]) -> list[str]:
+    """Record is immutable, so its `reading` can only be set by that keyword."""
+    return [
+        f"{path}: sets what a read returns, as only the functions of _ema/resume/events.py may"
+        for path, text in files.items()
+        if path.startswith(PACKAGE + "_ema/") and path.endswith(".py") and not path.endswith("/resume/events.py")
+        if re.search(r"\breading=", text)
+    ]
+
+
 def circles(edges: Edges) -> list[list[str]]:
     """Modules that call each other, however long the way (Tarjan's strongly connected components)."""
     found: list[list[str]] = []
@@ -334,6 +344,7 @@ if __name__ == "__main__":
         ),
         lint.Rule("members", check_members, {PACKAGE + "_models/planted.py": "list(model.buffers())\n"}),
         lint.Rule("adapters", check_adapters, {PACKAGE + "_adapters/planted.py": "self._engine.pusher.count\n"}),
+        lint.Rule("reading", check_reading, {PACKAGE + "_ema/planted.py": "session.commit(reading=Reading())\n"}),
         lint.Rule(
             "store keys", check_store_keys,
             {PACKAGE + "_group/planted.py": "store = torch.distributed.group.WORLD.get_group_store()\n"},

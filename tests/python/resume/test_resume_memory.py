@@ -10,6 +10,7 @@ import emad.torch
 import pytest
 import torch
 from conftest import PACKAGE, ROOT, DaemonProcess
+from nodes import running_nodes
 from ranks import all_said, need_gloo, run_ranks
 from warm_python import warm_python
 
@@ -109,3 +110,33 @@ def test_resume_never_reads_the_stored_run_only_for_a_load(own_daemon, loads, ev
         assert client.show("net")["step"] == {None: 4, "nothing": 2}.get(loads, 6)
         assert ("loss" in client.scores("net")) == (loads != "nothing")
         assert [run["step"] for run in client.history("net")["archived"]] == [4] * (loads == "nothing")
+
+
+ON_RANKS = """
+import sys
+import torch
+import torch.distributed as dist
+import emad.torch
+
+dist.init_process_group("gloo")
+layer = torch.nn.Linear(1024, 1024)
+for name, model in ("replicas", layer), ("stages", torch.nn.ModuleDict({str(dist.get_rank()): layer})):
+    group = dist.group.WORLD if name == "stages" else None
+    with emad.torch.ModelEMA(model, name=name, group=group, resume="never") as ema:
+        assert ema.state_dict()["updates"] == 0
+        ema.update(model)
+        assert ema.state_dict()["updates"] == 1
+        dist.barrier()
+"""
+
+
+@need_gloo
+@pytest.mark.long
+@pytest.mark.parametrize("node_count", [1, 2])
+def test_resume_never_on_several_ranks_reads_no_stored_run(tmp_path, node_count):
+    with running_nodes(tmp_path) as nodes:
+        run_ranks(None, ["-c", ON_RANKS], nodes=nodes[:node_count])
+        for node in nodes:
+            restart(node)
+        run_ranks(None, ["-c", ON_RANKS], nodes=nodes[:node_count])
+        assert max(map(bytes_read, nodes)) < 2**21

@@ -2,10 +2,13 @@
 #include "daemon/core/model/scores.h"
 
 #include <check.h>
+#include <jansson.h>
 #include <math.h>
 #include <stdio.h>
+#include <stdlib.h>
 #include <string.h>
 
+#include "daemon/core/model/scores_text.h"
 #include "tests/run_suite.h"
 
 static struct scores *scores;
@@ -118,6 +121,35 @@ START_TEST(versions_stay_while_they_are_the_best_or_among_the_latest)
 }
 END_TEST
 
+START_TEST(a_full_table_fills_its_room_as_text_and_is_read_again)
+{
+	struct scores *again;
+	char *text;
+	size_t bytes;
+	FILE *file = open_memstream(&text, &bytes);
+	json_t *object;
+
+	for (uint64_t step = 1; step <= SCORE_COUNT_MAX; step++) {
+		put(step, "a \"quoted\" name with a \\", step % 7 ? 1e-9 / (double)step : (double)NAN);
+		scores_note_branch(scores, step - 1, step % 5 ? 0 : UINT64_MAX - step);
+	}
+	put(SCORE_COUNT_MAX, "last", 1);
+	ck_assert_int_eq(scores_note_kept(scores, 1, UINT64_MAX), 0);
+	ck_assert_int_eq(scores_note_pending(scores, 2, 7), 0);
+	scores_write(scores, file);
+	ck_assert_int_eq(fclose(file), 0);
+	object = json_loads(text, 0, NULL);
+	bytes = json_dumpb(json_object_get(object, "rows"), NULL, 0, JSON_COMPACT);
+	ck_assert(bytes <= SCORES_BYTES_MAX && bytes > SCORES_BYTES_MAX - 100);
+	ck_assert_int_eq(scores_decode(object, &again), 0);
+	ck_assert(scores_equal(again, scores));
+	ck_assert_uint_eq(scores_pending(again), 2);
+	scores_destroy(again);
+	json_decref(object);
+	free(text);
+}
+END_TEST
+
 START_TEST(a_few_former_best_versions_stay_for_a_resume)
 {
 	struct kept_version version;
@@ -142,6 +174,7 @@ int main(void)
 
 	tcase_add_checked_fixture(all, setup, teardown);
 	tcase_add_test(all, a_worse_version_on_disk_never_stands_in_for_the_best);
+	tcase_add_test(all, a_full_table_fills_its_room_as_text_and_is_read_again);
 	tcase_add_test(all, a_few_former_best_versions_stay_for_a_resume);
 	tcase_add_test(all, too_many_scores_are_thinned_evenly);
 	tcase_add_test(all, a_score_name_in_use_makes_room_for_no_other);

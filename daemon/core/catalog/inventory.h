@@ -100,6 +100,7 @@ struct stored_directory {
 	uint64_t sequence;                    /* orders the directories of one TIME */
 	uint64_t bytes, marked_bytes;
 	uint64_t written_us; /* of its newest file */
+	bool has_displaced;  /* it has checkpoints that were quarantined or displaced */
 	bool is_dropped;     /* in the catalog: a version that the current run has ceased to keep, or a cancelled undo */
 	bool is_undeletable; /* in the catalog: deleting it has failed, and is not tried again before the next scan */
 	bool is_copy;        /* its manifest names another model, so a person has copied or renamed it: no limit deletes it */
@@ -110,7 +111,6 @@ struct stored_directory {
 	size_t checkpoint_count;
 
 	/* Only in the survey for a plan, which in turn has no sizes. */
-	bool has_displaced;  /* it has checkpoints that were quarantined or displaced */
 	uint64_t first_step; /* of its snapshot= files; NO_STEP: it has none */
 	int error;           /* why it is STORED_UNREADABLE; 0: its manifests are damaged */
 };

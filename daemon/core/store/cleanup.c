@@ -249,13 +249,36 @@ static void leftover_versions_collect(struct service *service, const struct inst
 	}
 }
 
-/* Tries again, silently, to delete what deleted runs have left: a network file system keeps a file while it is open. */
+/* Whether a directory has only a half-written scored version. Logs that, because its scores may be lost too. */
+static bool is_unfinished(struct service *service, const struct stored_directory *at)
+{
+	char name[MODEL_NAME_BYTES_MAX + 1];
+	const struct model *model;
+	uint64_t step;
+
+	if (at->kind != STORED_CHECKPOINTS || !at->is_in_place || at->has_displaced || at->bytes <= at->marked_bytes ||
+	    !version_name_parse(at->model, name, &step) || service_find(service, at->model, strlen(at->model)))
+		return false;
+	model = service_find(service, name, strlen(name));
+	if (model && model->scored.writing)
+		return false;
+	service_event(service, EVENT_NOTICE, name, 0,
+		      "%s: deleting the scored version of step %" PRIu64 ", which a daemon was killed while writing. It "
+		      "is lost with its scores, unless the job's checkpoint restores them",
+		      name, step);
+	return true;
+}
+
+/*
+ * Deletes what a kill has left of a scored version. Tries again, silently, to delete what deleted runs have left: a
+ * network file system keeps a file while it is open.
+ */
 static void remains_collect(struct service *service, const struct instant *now, const struct inventory *inventory)
 {
 	for (size_t i = 0; i < inventory->count; i++) {
 		const struct stored_directory *at = inventory->items[i];
-		const bool is_due =
-			at->state == STORED_EMPTY && at->archived_s > 0 && at->bytes == 0 && !at->is_undeletable;
+		const bool is_due = at->state == STORED_EMPTY && !at->is_undeletable &&
+				    ((at->archived_s > 0 && at->bytes == 0) || is_unfinished(service, at));
 		struct store_job *job = is_due ? directory_job_create(at) : NULL;
 
 		if (job) {

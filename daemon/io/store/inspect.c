@@ -57,6 +57,7 @@ static int checkpoint_measure(void *context, const char *name)
 	struct measure inner = *outer;
 	struct reason ignored;
 
+	outer->directory->has_displaced |= kind == FILES_ENTRY_DISPLACED;
 	if (kind == FILES_ENTRY_FOREIGN || kind == FILES_ENTRY_DELETED ||
 	    files_directory_open_in(outer->place, outer->fd, name, false, &inner.fd, &ignored) != 0)
 		return 0;

@@ -187,6 +187,8 @@ def test_a_best_score_whose_version_is_lost_is_dropped_with_one_warning(slow):
     slow.set_disk(is_stalled=True)
     for loss in 1, 4, 2:
         checkpoint = job.validate(loss)
+    unfinished = slow.directory / "state/checkpoints/net@8"
+    wait_until(lambda: any(file.stat().st_size for file in unfinished.glob("*/*")))
     job.die_with(slow)
     resumed = Job(slow, checkpoint=checkpoint)
     with pytest.warns(emad.MetricWarning, match="step 8") as warned:
@@ -194,6 +196,8 @@ def test_a_best_score_whose_version_is_lost_is_dropped_with_one_warning(slow):
     assert len(warned) == 1 and resumed.losses() == {4: 3, 12: 4, 16: 2}
     resumed.assert_best(16, job.seen)
     resumed.ema.close()
+    wait_until(lambda: not unfinished.exists())
+    slow.logged("scored version of step 8")
 
 
 def test_a_version_that_no_checkpoint_lists_yet_is_found_again(slow):

@@ -32,6 +32,7 @@ sys.path.insert(0, str(ROOT / "client" / "python"))
 import emad  # noqa: E402
 import torch  # noqa: E402
 
+import rows_history  # noqa: E402
 import rows_http  # noqa: E402
 import rows_lightning  # noqa: E402
 import rows_memory  # noqa: E402
@@ -66,6 +67,7 @@ GROUPS: Dict[str, Callable[[bool], List[Row]]] = {
     "ranks": rows_ranks.rows,
     "publish": rows_publish.rows,
     "requests": rows_service.requests,
+    "history": rows_history.rows,
     "network": rows_service.network,
     "http": rows_http.rows,
     "host": rows_memory.rows,
@@ -79,7 +81,8 @@ TITLES = {
     "checkpoints": "Checkpoints", "views": "Views", "recovery": "Starts", "memory": "Memory", "fair": "Several models",
     "shared": "Several users",
     "flat": "By size", "ranks": "Processor time of sharded models",
-    "publish": "Averages for inference engines", "requests": "Requests", "network": "Network", "http": "HTTP",
+    "publish": "Averages for inference engines", "requests": "Requests",
+    "history": "The daemon's processor time after a long history", "network": "Network", "http": "HTTP",
 }  # fmt: skip
 IN_FULL = ("run", "host")  # groups whose rows without a goal are on the page, too
 RESULTS = ROOT / "tests" / "bench" / "RESULTS.md"

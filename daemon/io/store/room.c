@@ -46,9 +46,11 @@ int files_room_check(const struct files_place *place, int directory, uint64_t by
 	}
 	if (room->free_bytes - bytes < reserve_bytes) {
 		room->refusal = ROOM_RESERVED;
-		return reason_set(
-			reason, -ENOSPC, "only %s are free, and keep-free= leaves %s for your own checkpoints%s",
-			quantity_size(room->free_bytes).text, quantity_size(reserve_bytes).text, place->space_hint);
+		return reason_set(reason, -ENOSPC,
+				  "only %s are free, so it would use some of the %s that keep-free= reserves for your "
+				  "own checkpoints%s",
+				  quantity_size(room->free_bytes).text, quantity_size(reserve_bytes).text,
+				  place->space_hint);
 	}
 	return 0;
 }

@@ -1,6 +1,7 @@
 """State directories that released daemons wrote (tests/vectors/states) open whole: every run, score, mark and snapshot= file."""
 
 import json
+import shutil
 import subprocess
 
 import emad
@@ -85,6 +86,28 @@ def test_current_runs_have_their_weights_scores_marks_and_snapshots(opened):
             else:
                 assert opened.client.history(name)["run"] is None
         opened.restart()
+
+
+def test_a_nearly_full_disk_costs_a_state_directory_nothing(tmp_path):
+    disk = tmp_path / "disk"
+    disk.mkdir()
+    if subprocess.run(["mount", "-t", "tmpfs", "-o", "size=64m", "tmpfs", disk], check=False).returncode:
+        pytest.skip("needs the right to mount file systems")
+    opened = Opened((ROOT / "tests/released").read_text()[:7], disk)
+    opened.daemon = DaemonProcess(tmp_path, opened.daemon.configuration.read_text())
+    try:
+        (disk / "filler").write_bytes(bytes(shutil.disk_usage(disk).free - 2**16))
+        opened.daemon.start(opened.state)
+        with emad.Client(opened.daemon.url) as opened.client:
+            test_archived_runs_are_listed_and_can_be_read(opened)
+            for name, runs in opened.names.items():
+                if runs["current"]:
+                    opened.check_current(name, runs["current"])
+        assert opened.daemon.stop() == 0
+        assert sorted(stored_weights(opened.state).values()) == sorted(opened.recorded.values())
+    finally:
+        opened.daemon.kill()
+        subprocess.run(["umount", "-l", disk], check=True)
 
 
 def test_archived_runs_are_listed_and_can_be_read(opened):

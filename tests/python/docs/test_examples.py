@@ -46,12 +46,15 @@ def test_a_guide_quotes_its_script(script, page, heading):
     assert (EXAMPLES / script).read_text().endswith(quoted)
 
 
-def test_the_tour_names_functions_of_at_most_ten_files():
-    tour = (ROOT / "daemon/README.md").read_text().split("\n## A tour")[1].split("\n## ")[0]
+@pytest.mark.parametrize(
+    ("heading", "directory"), [("## A tour", ""), ("### One resume", "client/python/emad/_ema/resume")]
+)
+def test_each_tour_names_functions_of_at_most_ten_files(heading, directory):
+    tour = (ROOT / "daemon/README.md").read_text().split(f"\n{heading}")[1].split("\n#")[0]
     stops = [re.findall(r"`([^`]+)`", stop) for stop in re.split(r"\n\d+\. ", tour)[1:]]
     assert 0 < len(stops) <= 10
     for path, function, *_ in stops:
-        assert function.removesuffix("()") + "(" in (ROOT / path).read_text(), (path, function)
+        assert function.removesuffix("()") + "(" in (ROOT / directory / path).read_text(), (path, function)
 
 
 def test_the_contributors_guide_names_the_tests_of_every_source_directory():

@@ -9,6 +9,7 @@ from __future__ import annotations
 import copy
 import json
 import logging
+import statistics
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -152,10 +153,10 @@ def rows_of(history: str, jobs: tuple[Job, Job], round_count: int) -> list[Row]:
         rounds = 1 if name == "new run" and history != "archived runs" else round_count
         short, long = zip(*([cost(job, request) for job in jobs] for _ in range(rounds)))
         growth = max(1, long[-1][1] / short[-1][1])
-        goal = Goal(most=round(SLACK * growth, 1))
-        figures = [[milliseconds for milliseconds, _ in costs] for costs in (long, short)]
-        what = f"{name} after {FACTOR * length} {history}"
-        found.append(compared("history", what, "ms", figures[0], f"{length} {history}", figures[1], goal))
+        before, after = ([milliseconds for milliseconds, _ in costs] for costs in (short, long))
+        what, expected = f"after {FACTOR * length} {history}: {name}", [growth * figure for figure in before]
+        peer = f"{statistics.median(before):.3g} ms after {length}, times the answer's growth:"
+        found.append(compared("history", what, "ms", after, peer, expected, Goal(most=SLACK)))
     return found
 
 

@@ -92,7 +92,7 @@ class BackgroundScores:
         sent = _scores.give(versions_of(view), {name: values[name] for name in own}, lower, waits=False)
         # torch.distributed.checkpoint saves the header of any rank, so a copy also lists what it leaves to rank 0.
         left = {name: _scores.said_of(name, lower) for name in values.keys() - own}
-        self._note(view.step, view.profile, values, {**left, **sent})
+        self._note(view.step, view.profile or session.options.profile, values, {**left, **sent})
         if is_copy or session.topology.has_other_nodes:
             size = 4 * sum(one.numel() for one in session.source.parameters())
             unwritten.expect(session.name, view.step, size, is_copy, weakly(self.wait))

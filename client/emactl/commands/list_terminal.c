@@ -90,16 +90,21 @@ static void texts_add(json_t *model)
 	}
 }
 
+size_t list_terminal_width(void)
+{
+	struct winsize window = {0};
+
+	return ioctl(STDOUT_FILENO, TIOCGWINSZ, &window) == 0 && window.ws_col > 0 ? window.ws_col : WIDTH_DEFAULT;
+}
+
 int list_terminal_print(const struct emactl *emactl, const json_t *models)
 {
 	const size_t count = json_array_size(models);
 	struct fields_look look = {.stream = stdout, .is_colour = emactl->is_colour, .needed_count = NEEDED_COUNT};
 	json_t **sorted = calloc(count, sizeof(*sorted)), *rows = json_array();
-	struct winsize window = {0};
 	int code = sorted && rows ? 0 : -ENOMEM;
 
-	look.width =
-		ioctl(STDOUT_FILENO, TIOCGWINSZ, &window) == 0 && window.ws_col > 0 ? window.ws_col : WIDTH_DEFAULT;
+	look.width = list_terminal_width();
 	for (size_t i = 0; i < count && !code; i++)
 		texts_add(sorted[i] = json_array_get(models, i));
 	if (!code)

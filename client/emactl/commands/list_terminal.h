@@ -10,3 +10,6 @@ int list_terminal_print(const struct emactl *emactl, const json_t *models);
 
 /* How a run stands, in one word such as "finished". model: a row of the daemon's list, or its answer to show. */
 const char *list_state_text(const json_t *model);
+
+/* The terminal's number of columns. */
+size_t list_terminal_width(void);

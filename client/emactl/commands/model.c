@@ -97,6 +97,7 @@ static void list_total_print(const struct emactl *emactl, const json_t *models)
 	const char *directory;
 	struct statvfs disk;
 	uint64_t bytes = 0;
+	int used = 0;
 	size_t i;
 
 	json_array_foreach(models, i, model)
@@ -104,15 +105,16 @@ static void list_total_print(const struct emactl *emactl, const json_t *models)
 	if (ask_open(emactl, &client) == 0 && emad_status_json(client, emactl->timeout_ms, &text) == 0)
 		status = fields_parse(text, &complaint);
 	directory = json_string_value(json_object_get(status, "state_dir"));
-	if (directory && directory[0]) {
-		printf("Total: %s in ", format_bytes(bytes).text);
+	if (bytes > 0 || (directory && directory[0]))
+		used = printf("Total: %s on disk", format_bytes(bytes).text);
+	if (directory && !client_is_remote(client) && statvfs(directory, &disk) == 0 && disk.f_blocks > 0)
+		used += printf(", %s free", format_bytes((uint64_t)disk.f_bavail * disk.f_frsize).text);
+	if (directory && directory[0] && (size_t)used + strlen(" in ") + strlen(directory) <= list_terminal_width()) {
+		fputs(" in ", stdout);
 		table_write_safe(stdout, directory);
-		if (!client_is_remote(client) && statvfs(directory, &disk) == 0 && disk.f_blocks > 0)
-			printf(", where %s are free", format_bytes((uint64_t)disk.f_bavail * disk.f_frsize).text);
-		putchar('\n');
-	} else if (bytes > 0) {
-		printf("Total: %s on disk\n", format_bytes(bytes).text);
 	}
+	if (used > 0)
+		putchar('\n');
 	json_decref(status);
 	free(text);
 	emad_client_close(client);

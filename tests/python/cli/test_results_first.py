@@ -35,7 +35,7 @@ def test_list_fits_a_terminal_and_has_the_best_score(own_daemon, emactl, run):
         for width in (60, 80, 200):
             script = f"stty cols {width}; {emactl} list --socket {own_daemon.url}"
             printed, status = on_terminal("sh", "-c", script, environment={"NO_COLOR": "1"})
-            _, first, second = lines = printed.splitlines()
+            _, first, second, _total = lines = printed.splitlines()
             assert status == 0 and max(map(len, lines)) <= width
             assert re.match(r"b +loss 0.25 +7  training", first)
             assert re.search(r"  accuracy 0.875 +2  (finished|interrupted)", second)  # the kill may precede the close

@@ -392,8 +392,8 @@ def test_list_ends_with_the_total_and_the_free_space_on_a_terminal_only(disk, sa
         with disk.trainer(name) as trainer:
             trainer.push(1, weights(1))
     arguments = "--socket", disk.process.url, "list"
-    last = on_terminal(emactl, *arguments)[0].splitlines()[-1]
+    last = on_terminal("sh", "-c", 'stty cols 300; "$@"', "sh", emactl, *arguments)[0].splitlines()[-1]
     total = sum(row["disk_bytes"] for row in disk.client.list()["models"])
     assert mebibytes("Total: SIZE", last) == pytest.approx(total / 2**20, abs=0.01) and str(disk.state) in last
-    assert mebibytes("SIZE are free", last) == pytest.approx(disk.free() * VERSION / 2**20, abs=0.1)
+    assert mebibytes("SIZE free", last) == pytest.approx(disk.free() * VERSION / 2**20, abs=0.1)
     assert len(subprocess.check_output([emactl, *arguments]).splitlines()) == 9

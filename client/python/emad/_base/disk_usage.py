@@ -16,6 +16,9 @@ from .._errors import Error
 _log = logging.getLogger("emad")
 
 _SNAPSHOTS = 20  # the snapshot count that `emactl tune` recommends; estimates assume it
+TINY_BYTES = 2**16
+"""A model below this size is never worth a line, so its training need not ask the daemon for figures."""
+
 _SIZEABLE_BYTES = 10**9
 _SIZEABLE_SHARE = 0.1  # of the free space
 _ANSWER_SECONDS = 2.0  # Training does not wait longer than this for a figure.

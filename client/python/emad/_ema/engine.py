@@ -214,7 +214,8 @@ class Engine:
         if needs_refresh:
             self.pusher.attempt(self.shadow.refresh)
         # This has to follow the first push of the weights, because the daemon may not have all profiles before.
-        if self._cost_report.take() and self.topology.is_first:
+        # A daemon that is in trouble is asked once it has recovered.
+        if not self.pusher.trouble.warning.is_reported and self._cost_report.take() and self.topology.is_first:
             self._report_cost()
 
     def expect_no_update(self) -> None:
@@ -605,11 +606,14 @@ class Engine:
 
     def _report_cost(self) -> None:
         """Logs what the run takes on disk, and in the same line the memory that posthoc= adds."""
-        if self.options.posthoc is None:
-            disk_usage.log_start(self.client, self.name, self.topology.disk_factors(), self._is_callback)
-        else:
-            factors = self.topology.disk_factors()
-            _posthoc.report_cost(self.client, self.name, self.options.posthoc, factors, self._is_callback)
+        trainer, topology = self.session.trainer, self.topology
+        is_tiny = trainer is not None and topology.plan is None and trainer.payload_bytes < disk_usage.TINY_BYTES
+        if self.options.posthoc is not None:
+            _posthoc.report_cost(
+                self.client, self.name, self.options.posthoc, topology.disk_factors(), self._is_callback
+            )
+        elif not is_tiny:
+            disk_usage.log_start(self.client, self.name, topology.disk_factors(), self._is_callback)
 
     def _prepare_or_omit(self, target: Any) -> bool:
         is_prepared = self._prepare(target)

@@ -136,8 +136,8 @@ def later_rows(dtype: torch.dtype, count: int) -> list[Row]:
         )
     for text, figure, limit in (
         ("a rerun", rerun["start"], most),
-        ("a resume", resume["start"], most),
-        ("a resume of four DDP ranks", ranks["start"], most),
+        ("a resume", resume["start"], 16),
+        ("a resume of four DDP ranks", ranks["start"], 16),
         ("validation on four DDP ranks", ranks["validation"], most + 3 * dtype.itemsize),
     ):
         goal = Goal(most=limit * SLACK, text=str(limit))

@@ -21,6 +21,7 @@ import torch
 
 # Before PyTorch 2.4, Store.compare_set() creates its result without holding the GIL, which crashes Python 3.12.
 _HAS_SAFE_COMPARE_SET = tuple(map(int, torch.__version__.split(".")[:2])) >= (2, 4)
+_CLOCK_BOOTTIME = 7  # conda's Python may lack time.CLOCK_BOOTTIME.
 
 
 class _Process(NamedTuple):
@@ -89,7 +90,7 @@ def _this_process() -> _Process:
     with contextlib.suppress(OSError):
         boot = pathlib.Path("/proc/sys/kernel/random/boot_id").read_text()
         ticks = int(pathlib.Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[19])  # "starttime"
-        started = now - time.clock_gettime(time.CLOCK_BOOTTIME) + ticks / os.sysconf("SC_CLK_TCK")
+        started = now - time.clock_gettime(_CLOCK_BOOTTIME) + ticks / os.sysconf("SC_CLK_TCK")
     restarts = os.environ.get("TORCHELASTIC_RESTART_COUNT", "")
     return _Process(torch.distributed.get_world_size(), restarts, boot, started, now)
 

@@ -143,19 +143,21 @@ def of_state(session: Session, state: Incoming, step: int) -> Held:
     return Held(replace(state, profiles=profiles, is_copy=True), step, views, addresses, kept_dtypes(session))
 
 
-def copied_into(spare: Tensors, state: Incoming) -> Incoming:
+def copied_into(spare: dict[str, Any], state: Incoming) -> Incoming:
     """Returns a copy of `state` that reuses the memory of `spare`, a dict of tensors that are no longer needed.
 
     A spare tensor is reused if its name, shape and dtype match. That is faster than writing to newly allocated memory.
+    `spare` is emptied, so that the other tensors are freed before any memory is allocated.
     """
     values, reused = next(iter(state.profiles.values())), {}
     for name in spare.keys() & values.keys():
-        value, target = values[name], spare[name]
+        value, target = values[name], spare.pop(name)
         # Skip the placeholders for tensors that this rank does not push. They are one element expanded to the full
         # shape, so they are not contiguous and have no memory to reuse.
         is_plain = type(target) is torch.Tensor and target.is_contiguous()
         if is_plain and (target.dtype, target.shape) == (value.dtype, value.shape):
             reused[id(target)] = value, target  # Tied weights share one target, which is filled once.
+    spare.clear()
     for value, target in reused.values():
         for piece, source in in_pieces(target, value):
             piece.copy_(source)

@@ -169,10 +169,10 @@ class Owner:
         script = self._inquiry.script
         self._opener.read_warning.cancel()
         may_reuse_memory = self._session.topology.is_alone and not (script.has_stepped or state.is_copy)
-        spare = script.start if may_reuse_memory else None
+        spare = dict(script.start) if may_reuse_memory and script.start else None
         script.drop_start()
         if spare is not None:
-            state, spare = held.copied_into(spare, state), None
+            state = held.copied_into(spare, state)
         if self._record.phase is Phase.DISPLACED:
             self.take_new_name(state)
             return

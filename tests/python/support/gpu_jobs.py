@@ -176,7 +176,8 @@ class Reference:
 
     def read(self, model, ema):
         if self.job.kind != "EMAModel":
-            with ema.average_parameters(model.parameters() if self.job.kind in LISTS else model):
+            target = model.parameters() if self.job.kind in LISTS else model
+            with ema.average_parameters(*[] if self.job.kind == "EMA" else [target]):
                 return self.weights(model)
         ema.store(model.parameters())
         ema.copy_to(model.parameters())

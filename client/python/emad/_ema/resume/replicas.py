@@ -166,10 +166,17 @@ class Follower:
         if self._last.has_loaded:
             self._commit(replica.on_update(self._state))
 
-    def _leave_to_rank_0(self, is_update: bool = False, has_failed: bool = False) -> None:
-        """Does nothing, because rank 0 holds the name, fetches stored versions and sends the notes."""
+    def keep_changes(self, is_update: bool = False) -> None:
+        """Does nothing, because only rank 0 changes the run."""
 
-    keep_changes = announce = fetch = give_back = _leave_to_rank_0
+    def announce(self, has_failed: bool = False) -> None:
+        """Does nothing, because only rank 0 sends notes."""
+
+    def fetch(self) -> None:
+        """Does nothing, because peek() has mapped rank 0's copy."""
+
+    def give_back(self) -> None:
+        """Does nothing, because rank 0 holds the name."""
 
     def peek(self, occasion: Occasion = "peek") -> bool:
         session = self._session

@@ -44,6 +44,13 @@ class Copy(NamedTuple):
         return Copy(self.state if updates is None else replace(self.state, updates=updates, header=None), step)
 
 
+class Script:
+    is_updated = False
+
+    def drop_start(self):
+        """There are no weights."""
+
+
 class Rank0(NamedTuple):
     record: Record
     daemon: Incoming
@@ -132,7 +139,7 @@ class Bench:
         self.inquiry = SimpleNamespace(opening=SimpleNamespace(replaces=False), expected=expected, is_loaded_late=bool)
         self.follower = replicas.Follower(session, pusher, None, self, self, None)
         self.follower._is_shared = lambda state: self.values() == state.profiles
-        monkeypatch.setattr(replicas, "Script", lambda _: SimpleNamespace(is_updated=False))
+        monkeypatch.setattr(replicas, "Script", lambda _: Script())
         monkeypatch.setattr(held, "attach", self.attach)
         monkeypatch.setattr(held, "of_state", lambda _, state, step: Copy(state, step))
 
@@ -171,7 +178,7 @@ class Bench:
         (rank, verb, *argument), (self.rank_0, machine, self.loaded) = event.split(), world
         self.follower._last, self.session.record = machine, machine.record
         self.pusher.calls, self.pusher.every.chosen = machine.calls, machine.every
-        self.inquiry.script, self.same_call = SimpleNamespace(is_updated=False), lambda rank_0: rank_0
+        self.inquiry.script, self.same_call = Script(), lambda rank_0: rank_0
         arguments = [STATES[name] for name in argument]
         if verb in ("update", "flush"):  # `rank` is the one that comes first.
             self.same_call = getattr(Rank0, verb)

@@ -253,6 +253,7 @@ static void leftover_versions_collect(struct service *service, const struct inst
 static bool is_unfinished(struct service *service, const struct stored_directory *at)
 {
 	char name[MODEL_NAME_BYTES_MAX + 1];
+	const struct stored_directory *run;
 	const struct model *model;
 	uint64_t step;
 
@@ -260,7 +261,9 @@ static bool is_unfinished(struct service *service, const struct stored_directory
 	    !version_name_parse(at->model, name, &step) || service_find(service, at->model, strlen(at->model)))
 		return false;
 	model = service_find(service, name, strlen(name));
-	if (model && model->scored.writing)
+	/* Until the name has a run on disk, this directory is what shows a job that it resumes after a kill. */
+	run = catalog_directory(service, name);
+	if ((model && model->scored.writing) || !run || run->state != STORED_KNOWN || run->summary.is_blank)
 		return false;
 	service_event(service, EVENT_NOTICE, name, 0,
 		      "%s: deleting the scored version of step %" PRIu64 ", which a daemon was killed while writing. It "

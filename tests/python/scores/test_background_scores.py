@@ -172,6 +172,7 @@ def test_the_checkpoint_of_a_validation_restores_it_after_a_kill(slow, kind, bef
         job.validate(earlier, wait=True)
     slow.set_disk(is_stalled=True)
     checkpoint, losses = job.validate(loss), job.losses()
+    wait_until((slow.directory / "state/checkpoints/net@4").exists)
     job.die_with(slow)
     resumed = Job(slow, kind=kind, checkpoint=checkpoint)
     resumed.train()
@@ -204,8 +205,10 @@ def test_a_version_that_no_checkpoint_lists_yet_is_found_again(slow):
     job, stored = Job(slow), slow.directory / "state/checkpoints/net"
     job.validate(3, wait=True)
     shutil.copytree(stored, slow.directory / "before")
+    slow.set_disk(is_stalled=True)
     job.validate(1)
     checkpoint = job.validate(2)
+    slow.set_disk(is_stalled=False)
     wait_until(lambda: job.client.show("net")["checkpoint"]["step"] > 4)
     job.die_with(slow)
     shutil.rmtree(stored)
@@ -231,6 +234,25 @@ def test_a_new_run_inherits_no_scores(slow, options):
     new.train()
     assert new.losses() == {}
     new.ema.close()
+
+
+@pytest.mark.parametrize("removed", ["net", "*"], ids=["only its checkpoint is lost", "all is deleted"])
+def test_a_first_validation_is_restored_only_if_the_disk_has_its_version(slow, removed):
+    job = Job(slow)
+    slow.set_disk(is_stalled=True)
+    checkpoint = job.validate(1)
+    slow.set_disk(is_stalled=False)
+    job.ema.close()
+    slow.kill()
+    for directory in slow.directory.glob(f"state/checkpoints/{removed}"):
+        shutil.rmtree(directory)
+    slow.start()
+    resumed = Job(slow, checkpoint=checkpoint)
+    resumed.train()
+    resumed.ema.close()
+    assert resumed.losses() == ({4: 1} if removed == "net" else {})
+    if removed == "net":
+        resumed.assert_best(4, job.seen)
 
 
 def test_a_job_that_only_loads_the_checkpoint_changes_nothing(slow):

@@ -57,7 +57,7 @@ class _Saved(NamedTuple):
 
     validations: Sequence[Validation]
     is_run_on_disk: bool
-    """Whether the daemon had written any checkpoint of the run. If not, a kill leaves no trace of the run."""
+    """Whether the daemon had written any checkpoint of the run."""
     node_count: int
 
 
@@ -71,7 +71,7 @@ class BackgroundScores:
         self._is_awaited = True  # Whether wait() has run since the last validation.
         self._is_loaded = False  # Whether restore() is due. This is equal on all ranks of a sharded model.
         self._header: Header | None = None  # The loaded header, if it lists scores.
-        self._was_in_launch = False  # Whether this node's stored run is of the launch that has saved that header.
+        self._has_trace = False  # Whether this node's disk shows that it was in the launch that saved that header.
 
     @property
     def _is_copy(self) -> bool:
@@ -134,10 +134,22 @@ class BackgroundScores:
         unwritten.forget(session.name)
         self._validations, self._is_awaited, self._is_loaded = [], True, True
         self._header = header if header and header.scores and is_same_name and not self._is_copy else None
-        self._was_in_launch = False
-        if self._header is not None and self._header.spans_nodes:
-            with contextlib.suppress(Error):  # The next update reports a daemon that is away.
-                self._was_in_launch = session.stored_mark()[0].get("lineage") == self._header.lineage
+        self._has_trace = self._header is not None and self._finds_trace(self._header)
+
+    def _finds_trace(self, header: Header) -> bool:
+        """Looks for a trace other than the run's id, which a DDP node's header lacks and a kill may have lost."""
+        session, saved = self._session, _decode(header.scores)
+        with contextlib.suppress(Error):  # The next update reports a daemon that is away.
+            if header.spans_nodes and session.stored_mark()[0].get("lineage") == header.lineage:
+                return True
+            # Before a run's first checkpoint, a kill leaves only the directory of the version that was being written.
+            if not saved.is_run_on_disk and (stored := (session.show() or {}).get("checkpoint")):
+                return any(os.path.isdir(f"{stored['directory']}@{one.step}") for one in saved.validations)
+        return False
+
+    def _continues(self, header: Header, origins: Iterable[str | None]) -> bool:
+        """Whether this node's run, which has one of these original ids, is the one that has saved the header."""
+        return self._has_trace or not set(header.origins).isdisjoint(origins)
 
     def is_restore_needed(self) -> bool:
         """Whether the stored run ends before a validation that the loaded state lists. This is a collective."""
@@ -147,7 +159,7 @@ class BackgroundScores:
         if (header := self._header) is not None and not session.topology.follows:
             shown, saved = session.show() or {}, _decode(header.scores)
             origin = (session.history().get("run") or {}).get("origin")
-            is_behind = (shown.get("step") or 0) <= header.step and _continues(header, saved, [origin])
+            is_behind = (shown.get("step") or 0) <= header.step and self._continues(header, [origin])
             is_needed = is_behind and saved.validations[-1].is_after(shown.get("scores", {}))
         return any(session.topology.gather("check for lost scores", is_needed))
 
@@ -164,7 +176,9 @@ class BackgroundScores:
         if topology.follows or (header is None and not topology.has_other_nodes):
             return
         saved = None if header is None else _decode(header.scores)
-        if header and saved and (header.spans_nodes or _continues(header, saved, session.record.ids[1])):
+        # Under the same name, a job on several nodes is resumed even if all of its hosts are new.
+        is_continued = header and (header.spans_nodes or self._continues(header, session.record.ids[1]))
+        if header and saved and any(topology.gather("check that the run is resumed", bool(is_continued))):
             self._restore_earlier(header, saved)
             self._restore_loaded(saved)
         elif topology.has_other_nodes:  # torch.distributed.checkpoint may have saved no header.
@@ -178,8 +192,7 @@ class BackgroundScores:
         def send() -> list[int]:
             origin = (session.history().get("run") or {}).get("origin")
             # A node that is new to the job has none of its earlier scores, and has lost none.
-            was_in_job = self._was_in_launch or origin in header.origins or not saved.is_run_on_disk
-            if topology.rank > 0 or not was_in_job:
+            if topology.rank > 0 or not self._continues(header, [origin]):
                 return []
             table = self._table()
             missing = (one.missing_in(table) for one in earlier)
@@ -281,11 +294,6 @@ def _merged(validations: Iterable[Validation]) -> list[Validation]:
         before = merged.get(one.profile, one)
         merged[one.profile] = one._replace(values={**before.values, **one.values}, lower={**before.lower, **one.lower})
     return list(merged.values())
-
-
-def _continues(header: Header, saved: _Saved, origins: Sequence[str | None]) -> bool:
-    """Whether a run with one of these original ids is the one that has saved the header, as far as anyone can tell."""
-    return not (saved.is_run_on_disk and header.origins) or not set(header.origins).isdisjoint(origins)
 
 
 def _decode(text: str) -> _Saved:

@@ -352,9 +352,9 @@ class Engine:
                 self.resumer.assign(updates)
             self.resumer.adapt()
 
-        self.session.reconfigure(schedule, register)
         if state is not None:
             self.reader.background_scores.on_load(state.header)
+        self.session.reconfigure(schedule, register)
         if incoming is not None:
             self._missing_update.on_load()
             # If the script has deleted its model, the weights were kept in case a new EMA had to start from them. A

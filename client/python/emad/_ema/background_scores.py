@@ -71,6 +71,7 @@ class BackgroundScores:
         self._is_awaited = True  # Whether wait() has run since the last validation.
         self._is_loaded = False  # Whether restore() is due. This is equal on all ranks of a sharded model.
         self._header: Header | None = None  # The loaded header, if it lists scores.
+        self._has_stored_run = False  # Whether this node had a run of several nodes when that header was loaded.
         self._has_trace = False  # Whether this node's disk shows that it was in the launch that saved that header.
 
     @property
@@ -134,13 +135,16 @@ class BackgroundScores:
         unwritten.forget(session.name)
         self._validations, self._is_awaited, self._is_loaded = [], True, True
         self._header = header if header and header.scores and is_same_name and not self._is_copy else None
+        self._has_stored_run = False
         self._has_trace = self._header is not None and self._finds_trace(self._header)
 
     def _finds_trace(self, header: Header) -> bool:
         """Looks for a trace other than the run's id, which a DDP node's header lacks and a kill may have lost."""
         session, saved = self._session, _decode(header.scores)
         with contextlib.suppress(Error):  # The next update reports a daemon that is away.
-            if header.spans_nodes and session.stored_mark()[0].get("lineage") == header.lineage:
+            lineage = session.stored_mark()[0].get("lineage") if header.spans_nodes else None
+            self._has_stored_run = bool(lineage)
+            if lineage == header.lineage:
                 return True
             # Before a run's first checkpoint, a kill leaves only the directory of the version that was being written.
             if not saved.is_run_on_disk and (stored := (session.show() or {}).get("checkpoint")):
@@ -176,8 +180,9 @@ class BackgroundScores:
         if topology.follows or (header is None and not topology.has_other_nodes):
             return
         saved = None if header is None else _decode(header.scores)
-        # Under the same name, a job on several nodes is resumed even if all of its hosts are new.
-        is_continued = header and (header.spans_nodes or self._continues(header, session.record.ids[1]))
+        # A sharded job is resumed even if all of its hosts are new. A DDP node that finds no run starts a new one.
+        is_moved = header and header.spans_nodes and (topology.has_other_nodes or self._has_stored_run)
+        is_continued = header and (is_moved or self._continues(header, session.record.ids[1]))
         if header and saved and any(topology.gather("check that the run is resumed", bool(is_continued))):
             self._restore_earlier(header, saved)
             self._restore_loaded(saved)

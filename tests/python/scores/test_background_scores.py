@@ -201,6 +201,24 @@ def test_a_best_score_whose_version_is_lost_is_dropped_with_one_warning(slow):
     slow.logged("scored version of step 8")
 
 
+@pytest.mark.parametrize("is_written", [False, True])
+def test_a_state_without_a_header_says_which_scores_may_be_lost(slow, caplog, is_written):
+    job = Job(slow)
+    job.validate(2, wait=True)
+    slow.set_disk(is_stalled=not is_written)
+    step, weights, state = torch.load(io.BytesIO(job.validate(1, wait=is_written)), weights_only=False)
+    job.die_with(slow)
+    # Like torch.distributed.checkpoint, this drops the attribute `_metadata`.
+    bare = {key: dict(value) if isinstance(value, dict) else value for key, value in state.items()}
+    torch.save((step, weights, bare), file := io.BytesIO())
+    resumed = Job(slow, checkpoint=file.getvalue())
+    resumed.train()
+    assert sum("ends at step 4, so later scores may be lost" in line for line in caplog.messages) == (not is_written)
+    assert resumed.losses() == ({4: 2, 8: 1} if is_written else {4: 2})
+    resumed.assert_best(8 if is_written else 4, job.seen)
+    resumed.ema.close()
+
+
 def test_a_version_that_no_checkpoint_lists_yet_is_found_again(slow):
     job, stored = Job(slow), slow.directory / "state/checkpoints/net"
     job.validate(3, wait=True)

@@ -186,6 +186,9 @@ def report(name: str, facts: Facts, decision: Decision, cause: str, archived_run
             text += f"; the steps from {kept + 1} to {before} are archived"
         elif goes_back:
             text += f". {previous()}"
+        elif facts.loaded is not None and not facts.loaded.has_header and before < (facts.loaded.step or 0):
+            # Only a header lists the scores that a killed daemon had not written yet.
+            text += f"; the stored run ends at step {before}, so later scores may be lost"
         if reason is Reason.PROBABLY_OWN_STATE:
             text += (
                 ". The state does not name its run, so emad assumes that it belongs to the run stored under this "

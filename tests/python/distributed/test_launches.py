@@ -45,6 +45,15 @@ def test_a_rank_of_a_new_node_may_be_the_first():
     assert [join(store, 1, rank, host=str(rank)) for rank in (2, 0, 1)] == [1, 1, 1]
 
 
+def test_a_launch_that_a_node_cannot_tell_from_the_last_does_not_spoil_the_next():
+    """Under a dynamic rendezvous, node b restarts without counting. It had reached no EMA, and now is the first."""
+    store = torch.distributed.HashStore()
+    used = {join(store, 0, 0, world=2, host="a")}
+    used |= {join(store, 1, 1, world=2, host="b"), join(store, 1, 0, world=2, restarts=1, host="a")}
+    numbers = {join(store, 2, 1, world=2, host="b"), join(store, 2, 0, world=2, restarts=2, host="a")}
+    assert len(numbers) == 1 and not numbers & used
+
+
 def test_wrong_clocks_do_not_divide_a_launch():
     for order in orders(3):
         store = torch.distributed.HashStore()

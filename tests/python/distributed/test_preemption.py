@@ -119,7 +119,7 @@ def scores_of(cluster):
 
 def play(directory, disks, launches):
     cluster, reference = Cluster(directory / "job", disks), Cluster(directory / "reference", "home")
-    for launch in launches:
+    for before, launch in zip([None, *launches], launches):
         print(launch.hosts, launch.first, launch.last, launch.scores, launch.written, "killed" * launch.is_killed)
         print(f"    hands over {launch.hands_over}, stalls {launch.stalled}")
         reports = cluster.launch(launch)
@@ -128,7 +128,8 @@ def play(directory, disks, launches):
         # Any rank's header may be saved. Each lists the scores that its own daemon has not written yet.
         headers = [{**json.loads(one["header"] or "{}"), "scores": None} for one in reports]
         assert reports[0]["name"] == NAME and headers == headers[:1] * len(reports)
-        if launch.first and disks != "local":
+        # A kill during the run's first write may leave no run on disk (see evaluation.md).
+        if launch.first and disks != "local" and not (before.stalled and before.last == 4):
             assert sum("earlier scores" in line for one in reports for line in one["logged"]) == (disks == "empty")
     whole = uninterrupted(launches)
     reference.launch(whole)
@@ -246,9 +247,10 @@ def test_one_node_is_killed_while_it_writes_the_best_version(tmp_path, disks, op
 
 @pytest.mark.long
 @pytest.mark.parametrize("disks", ["home", "local"])
-def test_every_node_of_a_ddp_job_lists_the_scores_that_rank_0_has_not_written(tmp_path, disks):
-    killed = Launch("ab", 0, 8, "ddp", scores={4: 2, 8: 1}, hands_over=[8], stalled=[0], is_killed=True)
+def test_every_rank_of_a_ddp_job_lists_the_scores_that_rank_0_has_not_written(tmp_path, disks):
+    killed = Launch("ab", 0, 8, "ddp", 2, scores={4: 2, 8: 1}, hands_over=[8], stalled=[0], is_killed=True)
     for report in Cluster(tmp_path, disks).launch(replace(killed, options={"posthoc": 100})):
+        assert report["warned"] == []
         assert json.loads(json.loads(report["header"])["scores"])["validations"][-1][:3] == [8, "ema", {"loss": 1}]
 
 
@@ -267,13 +269,13 @@ def test_a_best_version_that_one_node_has_lost_is_no_best_on_the_others(tmp_path
 
 @pytest.mark.long
 @pytest.mark.parametrize("parallelism", ["fsdp", "ddp"])
-def test_each_node_reads_the_best_version_straight_after_handing_it_over(tmp_path, parallelism):
+def test_each_rank_reads_the_best_version_straight_after_handing_it_over(tmp_path, parallelism):
     cluster = Cluster(tmp_path, "home")
     (tmp_path / ".config/emad").mkdir(parents=True)
     (tmp_path / ".config/emad/emad.conf").write_text("[checkpoint]\ncheckpoint-bandwidth=20K\n")
-    launch = Launch("ab", 0, 8, parallelism, scores={4: 2, 8: 1}, hands_over=[4, 8])
+    launch = Launch("ab", 0, 8, parallelism, 2, scores={4: 2, 8: 1}, hands_over=[4, 8])
     reports = cluster.launch(replace(launch, before_close=requeued_rank.read_best))
-    assert [(one["result"], one["warned"]) for one in reports] == [((8, [4, 8]), [])] * 2
+    assert [(one["result"], one["warned"]) for one in reports] == [((8, [4, 8]), [])] * 4
     assert len(list(cluster.state.glob("**/checkpoints/*@8"))) == (1 if parallelism == "ddp" else 2)
 
 

@@ -152,6 +152,7 @@ def train(launch, node, report):
             time.sleep(0.005)
         if step == launch.first + 4:  # At real sizes, the scores that a resume has restored are written by now.
             ema._engine.reader.background_scores.wait()
+            dist.barrier()  # Another rank of the node would stall the disk meanwhile.
         if node in launch.stalled and step == launch.hands_over[0]:
             stall_disk()
         if step in launch.scores:

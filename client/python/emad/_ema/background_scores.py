@@ -77,8 +77,8 @@ class BackgroundScores:
     @property
     def _is_copy(self) -> bool:
         """Whether this is a DDP node's copy of the EMA, which lists the scores of rank 0's run as its own."""
-        replicas = self._session.topology.replicas
-        return replicas is not None and replicas.shares_directory
+        name = self._session.name  # Only the node's first rank knows of the directory, but all have the copy's name.
+        return self._session.topology.replicas is not None and name != name_of_run(name)
 
     @property
     def _node_count(self) -> int:

@@ -195,7 +195,8 @@ def _followed(before: Replica, news: News, keeps_copy: bool) -> Replica:
     # Reads wait until the daemon has reached `pushed_step`. Use 0 until the run is open, because rank 0 may still roll
     # the run back, and the daemon would then not reach the step in this note.
     reads_daemon = is_open and not before.has_loaded
-    pushed_step = replica.step_of(note.updates) if reads_daemon else 0
+    # Before rank 0's first update nothing is on its way, and a resumed run may lack the due step, as after a NaN.
+    pushed_step = replica.step_of(note.updates) if reads_daemon and note.calls else 0
     # The note may be older than this rank's latest updates, for example after an outage.
     later = max(0, before.calls - note.calls) if is_open or note.phase == Phase.FRESH.name else 0
     # If rank 0 has loaded so late that this rank has updated meanwhile, reads still wait for those updates.

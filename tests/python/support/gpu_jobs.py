@@ -118,7 +118,7 @@ class Reference:
 
     def __init__(self, job, launch, folder):
         self.job, self.launch, self.path = job, launch, folder / f"reference-{dist.get_rank()}"
-        self.calls, self.spoiled = 0, []
+        self.calls, self.spoiled, self.lag = 0, [], 0
         self.values, self.step, self.chosen = torch.load(self.path) if launch else (None, 0, None)
         if job.way == "dcp" and launch:  # It stores neither the choice nor the step of the values.
             self.step, self.chosen = job.saved, None
@@ -136,7 +136,7 @@ class Reference:
         job, parameters = self.job, [own_part(one) for one in model.parameters()]
         is_nan = step == job.nan_step
         skips_tensors = job.nodes == 2 and job.layout != "ddp"  # The default guard of shards on several nodes.
-        if step % (self.chosen or 1) == 0 and (skips_tensors or not is_nan):
+        if (step - self.lag) % (self.chosen or 1) == 0 and (skips_tensors or not is_nan):
             decay = math.prod(DECAYS[job.kind](n) for n in range(self.step + 1, step + 1))
             averaged = [decay * old + (1 - decay) * new for old, new in zip(self.values, self.weights(model))]
             kept = len(parameters) if is_nan else 0
@@ -152,6 +152,9 @@ class Reference:
         for one, before in self.spoiled:
             one.copy_(before)
         self.calls += 1
+        if (job.kind, job.way, self.launch, self.calls) == ("ModelEmaV3", "dcp", 1, 1):
+            # timm's state has no count, so emad infers one from the stored run. It decides which steps are copied.
+            self.lag = step - ema._engine.session.record.count.updates
         is_auto = job.kind != "EMA"  # Its interval is update_every.
         if is_auto and self.calls == pace.TRIAL_UPDATES and self.chosen is None:
             self.chosen = max((job.needs[self.launch][rank] for rank in self.measuring_ranks()), default=None)

@@ -69,7 +69,7 @@ class Filling:
             if not is_whole:
                 raise ChangedError(
                     f"the weights of step {push.step} were changed before they had been copied, so this update is "
-                    "skipped. Before you change weights, call fence() to wait for the background copy"
+                    "lost. Before you change weights, call fence() to wait for the background copy"
                 )
             push.copy.finish()
             return 0

@@ -201,17 +201,38 @@ def test_a_best_score_whose_version_is_lost_is_dropped_with_one_warning(slow):
     slow.logged("scored version of step 8")
 
 
+def resumed_without_header(daemon, checkpoint):
+    """Passes the state through torch.distributed.checkpoint, which drops its attribute `_metadata`."""
+    dcp = pytest.importorskip("torch.distributed.checkpoint")
+    job, directory = Job(daemon), daemon.directory / "distributed"
+    job.step, weights, state = torch.load(io.BytesIO(checkpoint), weights_only=False)
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "torch.distributed is")
+        dcp.save({"model": weights, "ema": state}, checkpoint_id=directory)
+        dcp.load({"model": job.model, "ema": job.ema}, checkpoint_id=directory)
+    return job
+
+
+def test_a_state_without_a_header_says_that_a_first_write_is_lost(slow, caplog):
+    job = Job(slow)
+    slow.set_disk(is_stalled=True)
+    checkpoint = job.validate(1)
+    job.die_with(slow)
+    resumed = resumed_without_header(slow, checkpoint)
+    resumed.train()
+    assert sum("any earlier scores" in line for line in caplog.messages) == 1
+    assert resumed.losses() == {}
+    resumed.ema.close()
+
+
 @pytest.mark.parametrize("is_written", [False, True])
 def test_a_state_without_a_header_says_which_scores_may_be_lost(slow, caplog, is_written):
     job = Job(slow)
     job.validate(2, wait=True)
     slow.set_disk(is_stalled=not is_written)
-    step, weights, state = torch.load(io.BytesIO(job.validate(1, wait=is_written)), weights_only=False)
+    checkpoint = job.validate(1, wait=is_written)
     job.die_with(slow)
-    # Like torch.distributed.checkpoint, this drops the attribute `_metadata`.
-    bare = {key: dict(value) if isinstance(value, dict) else value for key, value in state.items()}
-    torch.save((step, weights, bare), file := io.BytesIO())
-    resumed = Job(slow, checkpoint=file.getvalue())
+    resumed = resumed_without_header(slow, checkpoint)
     resumed.train()
     assert sum("ends at step 4, so later scores may be lost" in line for line in caplog.messages) == (not is_written)
     assert resumed.losses() == ({4: 2, 8: 1} if is_written else {4: 2})

@@ -232,8 +232,7 @@ class Inquiry:
         has_ids = header is not None and (bool(header.runs) or header.spans_nodes) and not (is_copy or is_of_copy)
         # torch.distributed.checkpoint drops the header, and with it the name. Other states without a header come from
         # another library's EMA, which has no history in emad.
-        may_lack_header = has_read_state and not session.topology.is_alone
-        has_name = may_lack_header if header is None else name_of_run(header.name) == session.name
+        has_name = has_read_state if header is None else name_of_run(header.name) == session.name
         is_narrow = self.is_narrow(state)
         is_partial = is_narrow or not (header or session.profiles(rules=()).keys() <= state.profiles.keys())
         return Loaded(

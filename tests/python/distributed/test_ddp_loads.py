@@ -25,11 +25,11 @@ _numbers = itertools.count()
 
 
 class Job:
-    def __init__(self, way, name):
+    def __init__(self, way, name, **options):
         self.way, self.kind = way, {"as_yolo": "ModelEMA", "without_count": "ModelEmaV3"}.get(way, way)
         self.net = torch.nn.Linear(4, 4)
         self.model = torch.nn.parallel.DistributedDataParallel(self.net)
-        self.ema = MAKERS[self.kind](self.model, name)
+        self.ema = MAKERS[self.kind](self.model, name, **options)
 
     def update(self, value):
         torch.nn.init.constant_(self.net.weight, value)
@@ -147,6 +147,32 @@ def load_after_the_replica_has_updated():
     job.close()
 
 
+def roll_back_to_a_state_that_lacks_its_due_step(late_rank, reads_first):
+    """The copy of step 8 has a NaN, so the state of update 9 has the values of step 4."""
+    job = Job("ModelEMA", f"net-{next(_numbers)}", every=4, timeout=30)
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")
+        for step in range(1, 15):
+            job.update(float("nan") if step == 8 else step)
+            if step == 9:
+                state, values = copy.deepcopy(job.ema.state_dict()), job.read()
+            dist.barrier()
+    job.load(state)
+    if reads_first:
+        assert torch.equal(job.read(), values)
+    for rank in (1 - late_rank, late_rank):
+        if rank == dist.get_rank():
+            job.update(10)
+        if late_rank == 1:  # A replica's first update after a load may wait for rank 0's.
+            dist.barrier()
+    assert torch.equal(job.read(), values)
+    for step in (11, 12):
+        dist.barrier()
+        job.update(step)
+    torch.testing.assert_close(job.read(), torch.lerp(torch.full_like(values, 12), values, 0.5**8))
+    job.close()
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("way", WAYS)
 def test_each_rank_reads_the_state_that_it_has_loaded(own_daemon, way):
@@ -164,6 +190,9 @@ if __name__ == "__main__":
     replicas._LOAD_SECONDS = 0
     if sys.argv[1] == "EMAModel":
         load_after_the_replica_has_updated()
+    if sys.argv[1] == "ModelEMA":
+        for late_rank, reads_first in itertools.product((0, 1), (False, True)):
+            roll_back_to_a_state_that_lacks_its_due_step(late_rank, reads_first)
     for start in ("training", "stored", "new"):
         for order in ORDERS:
             print(start, order, flush=True)

@@ -13,7 +13,9 @@ import pytest
 import torch
 
 MAKERS = {
-    "ModelEMA": lambda model, name: emad.torch.ModelEMA(model, schedule="constant:decay=0.5,form=fused", name=name),
+    "ModelEMA": lambda model, name, **options: emad.torch.ModelEMA(
+        model, schedule="constant:decay=0.5,form=fused", name=name, **options
+    ),
     "ModelEmaV3": lambda model, name: emad.torch.ModelEmaV3(model, decay=0.5, name=name),
     "AveragedModel": lambda model, name: emad.torch.AveragedModel(
         model, avg_fn="constant:decay=0.5,form=fused", name=name

@@ -52,6 +52,8 @@ class Replica(NamedTuple):
     """Whether that state is in this process's own memory, and not in rank 0's."""
     has_own_count: bool = False
     """Whether that state has an update count."""
+    last_load: tuple[int, int] = (0, 0)
+    """Rank 0's `loads` and `calls` at its last load."""
 
     def step_of(self, updates: int) -> int:
         return max(0, updates - (updates - self.offset) % (self.every or 1))
@@ -59,6 +61,9 @@ class Replica(NamedTuple):
     def is_recent(self, note: Note) -> bool:
         """Whether rank 0 had made as many loads and updates as this rank when it wrote the note."""
         return note.loads >= self.loads and note.calls >= self.calls
+
+    def having_seen(self, note: Note) -> Replica:
+        return self._replace(last_load=(note.loads, note.calls)) if note.loads > self.last_load[0] else self
 
     def with_record(self, **changes: object) -> Replica:
         return self._replace(record=self.record._replace(**changes))  # type: ignore[arg-type]
@@ -78,7 +83,7 @@ def on_passing_note(replica: Replica, note: Note) -> Replica:
     """Gives up the state that this rank has loaded if rank 0 has updated it, or overwritten it at the daemon."""
     is_overwritten = replica.record.reading.copy is None and note.loads > replica.loads
     is_gone = _is_open(note) and replica.is_recent(note) and (is_overwritten or not note.has_loaded)
-    return replica._replace(has_loaded=False) if is_gone else replica
+    return replica.having_seen(note)._replace(has_loaded=replica.has_loaded and not is_gone)
 
 
 def on_load(replica: Replica, news: News, state: Incoming) -> Next:
@@ -185,7 +190,9 @@ def _followed(before: Replica, news: News, keeps_copy: bool) -> Replica:
     is_published = is_open and before.note.phase == Phase.LOADED.name
     is_news = record.phase is not Phase.OPEN or reading.copy is not None or is_load or is_published
     # Only a load takes an interval back. Any other note without one is older than the choice that this rank knows.
-    replica = before._replace(note=note, every=note.every if note.every or is_load else before.every).with_record(
+    every = note.every if note.every or is_load else before.every
+    replica = before.having_seen(note)._replace(note=note, every=every)
+    replica = replica.with_record(
         name=note.model, specification=note.schedule, ids=(tuple(note.ids[0]), tuple(note.ids[1]))
     )
     copy, is_assigned = reading.copy if keeps_copy else news.copy, reading.assigned is not None
@@ -195,8 +202,8 @@ def _followed(before: Replica, news: News, keeps_copy: bool) -> Replica:
     # Reads wait until the daemon has reached `pushed_step`. Use 0 until the run is open, because rank 0 may still roll
     # the run back, and the daemon would then not reach the step in this note.
     reads_daemon = is_open and not before.has_loaded
-    # Before rank 0's first update nothing is on its way, and a resumed run may lack the due step, as after a NaN.
-    pushed_step = replica.step_of(note.updates) if reads_daemon and note.calls else 0
+    # Before rank 0's next update nothing is on its way, and a loaded or resumed run may lack the due step after a NaN.
+    pushed_step = replica.step_of(note.updates) if reads_daemon and note.calls > replica.last_load[1] else 0
     # The note may be older than this rank's latest updates, for example after an outage.
     later = max(0, before.calls - note.calls) if is_open or note.phase == Phase.FRESH.name else 0
     # If rank 0 has loaded so late that this rank has updated meanwhile, reads still wait for those updates.

@@ -248,9 +248,9 @@ class Engine:
         return is_done
 
     def omit_update(self, refusal: Error | None = None) -> None:
-        """Records that an update was skipped.
+        """Records that an update was left out.
 
-        `refusal` is the error with which the update was rejected, if any. The statistics count the update as "refused"
+        `refusal` is the error with which the update was refused, if any. The statistics count the update as "refused"
         if there is one, and as "lost" otherwise.
         """
         self.pusher.omit(refusal)

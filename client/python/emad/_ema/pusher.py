@@ -515,8 +515,8 @@ class Pusher:
         """Turns background copies off, because something other than the optimizer changes the weights."""
         self.is_asynchronous = False
         warn(
-            f"'{self._session.name}': {error}. From now on, update() copies the weights before it returns, so that no "
-            "more updates are lost",
+            f"'{self._session.name}': {error}. To avoid further losses, from now on update() copies the weights before "
+            "it returns",
             UsageWarning,
         )
 

@@ -173,6 +173,28 @@ def roll_back_to_a_state_that_lacks_its_due_step(late_rank, reads_first):
     job.close()
 
 
+def read_after_updates_that_follow_a_load_of_rank_0(way, count, **options):
+    """The replica learns of the load only when it reads, and rank 0 is late with the last update."""
+    job = Job(way, f"net-{next(_numbers)}", **options)
+    for step in range(1, 15):
+        job.update(step)
+        if step == 8:
+            state = copy.deepcopy(job.ema.state_dict())
+        dist.barrier()
+    if dist.get_rank() == 0:
+        job.load(state)
+    for number in range(1, count + 1):
+        dist.barrier()
+        if dist.get_rank() == 0 and number == count:
+            time.sleep(0.2)  # Gives a read that does not wait the time to return the old values.
+        job.update(100 + number)
+    both = [None, None]
+    with mock.patch.object(replicas, "_LOAD_SECONDS", 600):
+        dist.all_gather_object(both, (job.read().tolist(), job.ema._engine.updates))
+    assert both[0] == both[1], (way, count, options, both)
+    job.close()
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("way", WAYS)
 def test_each_rank_reads_the_state_that_it_has_loaded(own_daemon, way):
@@ -193,6 +215,10 @@ if __name__ == "__main__":
     if sys.argv[1] == "ModelEMA":
         for late_rank, reads_first in itertools.product((0, 1), (False, True)):
             roll_back_to_a_state_that_lacks_its_due_step(late_rank, reads_first)
+        for count in (1, 2, 4):
+            read_after_updates_that_follow_a_load_of_rank_0("ModelEMA", count, every=4)
+    for count in (1, 2):
+        read_after_updates_that_follow_a_load_of_rank_0(sys.argv[1], count)
     for start in ("training", "stored", "new"):
         for order in ORDERS:
             print(start, order, flush=True)

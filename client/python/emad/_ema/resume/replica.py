@@ -74,7 +74,9 @@ Next = Union[Replica, Wait]
 
 def on_note(replica: Replica, news: News) -> Next:
     """The constructor or a read has found a note."""
-    if news.is_freed and not (news.is_overdue or _keeps_copy(replica, news.note)):
+    # Rank 0 opens the run that it has loaded in its next update, which this rank may have made already.
+    is_outdated = news.is_freed or (news.note.phase == Phase.LOADED.name and news.note.calls < replica.calls)
+    if is_outdated and not (news.is_overdue or _keeps_copy(replica, news.note)):
         return Wait.BRIEFLY
     return _followed(replica, news, _keeps_copy(replica, news.note))
 
@@ -210,5 +212,7 @@ def _followed(before: Replica, news: News, keeps_copy: bool) -> Replica:
     is_ahead = reads_daemon and record.phase is Phase.OPEN and later > 0
     if is_ahead and note.updates + later == record.count.updates:
         pushed_step = max(pushed_step, record.pushed_step)
+    elif is_ahead and is_load and (due_step := replica.step_of(note.updates + later)) > note.updates:
+        pushed_step = due_step
     record = events.on_copy(replica.record, copy, Count(note.updates + later))
     return replica._replace(record=record).with_record(pushed_step=pushed_step)

@@ -4,7 +4,9 @@ The mount maps owners, has no RENAME_EXCHANGE, and keeps a deleted file under a 
 """
 
 import contextlib
+import glob
 import os
+import pathlib
 import subprocess
 import time
 
@@ -61,6 +63,10 @@ class ClusterEpisode(Episode):
         self.stack.close()
         super().__exit__(*failure)
 
+    def find(self, pattern):
+        """Unlike Path.glob(), this passes over a directory that the daemon deletes meanwhile."""
+        return sorted(map(pathlib.Path, glob.glob(f"{glob.escape(str(self.state))}/{pattern}")))
+
     def close_files(self):
         while self.files:
             self.files.pop().close()
@@ -74,7 +80,7 @@ class ClusterEpisode(Episode):
         self.checkpoint_all()
         # A daemon that was killed has left claims, for which the other node would have to wait.
         due = time.monotonic() + 2
-        while (claims := list(self.state.glob("claims/[!%]*/*"))) and time.monotonic() < due:
+        while (claims := self.find("claims/[!%]*/*")) and time.monotonic() < due:
             time.sleep(0.05)
         if claims:
             self.shut_down()
@@ -86,7 +92,7 @@ class ClusterEpisode(Episode):
 
     def open_file(self, _):
         """Somebody keeps a few checkpoints open, which the daemon then cannot delete."""
-        paths = sorted(self.state.glob("checkpoints/*/*/*.safetensors"))
+        paths = self.find("checkpoints/*/*/*.safetensors")
         require(paths)
         if len(self.files) == 3:
             self.close_files()
@@ -95,7 +101,7 @@ class ClusterEpisode(Episode):
 
     def add_foreign_file(self, _):
         require(not self.is_full)
-        places = [self.state, *sorted(self.state.glob("c*")), *sorted(self.state.glob("checkpoints/*/*/"))]
+        places = [self.state, *self.find("c*"), *self.find("checkpoints/*/*/")]
         with contextlib.suppress(FileNotFoundError):
             (self.random.choice(places) / ".ipynb_checkpoints").mkdir(exist_ok=True)
 

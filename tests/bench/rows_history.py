@@ -160,6 +160,27 @@ def rows_of(history: str, jobs: tuple[Job, Job], round_count: int) -> list[Row]:
     return found
 
 
+def rows_of_full_table(round_count: int) -> list[Row]:
+    """Returns what a training pays once its table has the most metrics and scores that a daemon keeps."""
+    metrics = (*METRICS, *(f"metric{n}" for n in range(32 - len(METRICS))))
+    requests = {
+        "a validation": (50, Request(1, lambda job: job.validate(metrics))),
+        "new_scores()": (2, Request(20, lambda job: len(job.ema.new_scores()))),
+        "state_dict()": (2, Request(20, lambda job: len(job.ema.state_dict()))),
+    }
+    found = []
+    with Daemon(keeps=True) as daemon:
+        job = Job(daemon, "run", None)
+        for _ in range(512 // len(metrics)):
+            job.validate(metrics)
+        for name, (most, request) in requests.items():
+            figure = statistics.median(cost(job, request)[0] for _ in range(round_count))
+            what, goal = f"{name} with 32 metrics and 512 scores", f"at most {most} ms"
+            found.append(Row("history", what, "ms", figure, goal=goal, reached=figure <= most, rounds=round_count))
+        job.ema.close()
+    return found
+
+
 def rows(quick: bool) -> list[Row]:
     logger = logging.getLogger("emad")
     level = logger.level
@@ -171,7 +192,7 @@ def rows(quick: bool) -> list[Row]:
 
 
 def all_rows(quick: bool) -> list[Row]:
-    found = []
+    found = rows_of_full_table(1 if quick else 9)
     for history, (length, add) in HISTORIES.items():
         with Daemon(keeps=True) as short, Daemon(keeps=True) as long:
             short.quiet_seconds = long.quiet_seconds = 0.03

@@ -195,8 +195,30 @@ def read_after_updates_that_follow_a_load_of_rank_0(way, count, **options):
     job.close()
 
 
+def play_rollbacks():
+    for late_rank, reads_first in itertools.product((0, 1), (False, True)):
+        roll_back_to_a_state_that_lacks_its_due_step(late_rank, reads_first)
+    for count in (1, 2, 4):
+        read_after_updates_that_follow_a_load_of_rank_0("ModelEMA", count, every=4)
+    for way, count in itertools.product(WAYS, (1, 2)):
+        read_after_updates_that_follow_a_load_of_rank_0(way, count)
+
+
+def play_loads(way):
+    if way == "EMAModel":
+        load_after_the_replica_has_updated()
+    for start in ("training", "stored", "new"):
+        for order in ORDERS:
+            print(start, order, flush=True)
+            play(way, start, order)
+        if way != "EMAModel" or start == "training":  # Without optimizer=, it is local until its first step.
+            share_one_state(way, start)
+        if way == "ModelEMA":
+            publish_the_next_state(start)
+
+
 @pytest.mark.long
-@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("way", [*WAYS, "rollbacks"])
 def test_each_rank_reads_the_state_that_it_has_loaded(own_daemon, way):
     from ranks import need_gloo, run_ranks  # The ranks do not have the tests' helpers.
 
@@ -210,21 +232,8 @@ if __name__ == "__main__":
     warnings.simplefilter("ignore", emad.ResumeWarning)
     warnings.simplefilter("error", emad.DaemonWarning)
     replicas._LOAD_SECONDS = 0
-    if sys.argv[1] == "EMAModel":
-        load_after_the_replica_has_updated()
-    if sys.argv[1] == "ModelEMA":
-        for late_rank, reads_first in itertools.product((0, 1), (False, True)):
-            roll_back_to_a_state_that_lacks_its_due_step(late_rank, reads_first)
-        for count in (1, 2, 4):
-            read_after_updates_that_follow_a_load_of_rank_0("ModelEMA", count, every=4)
-    for count in (1, 2):
-        read_after_updates_that_follow_a_load_of_rank_0(sys.argv[1], count)
-    for start in ("training", "stored", "new"):
-        for order in ORDERS:
-            print(start, order, flush=True)
-            play(sys.argv[1], start, order)
-        if sys.argv[1] != "EMAModel" or start == "training":  # Without optimizer=, it is local until its first step.
-            share_one_state(sys.argv[1], start)
-        if sys.argv[1] == "ModelEMA":
-            publish_the_next_state(start)
+    if sys.argv[1] == "rollbacks":
+        play_rollbacks()
+    else:
+        play_loads(sys.argv[1])
     dist.destroy_process_group()

@@ -157,6 +157,8 @@ def roll_back_to_a_state_that_lacks_its_due_step(late_rank, reads_first):
             if step == 9:
                 state, values = copy.deepcopy(job.ema.state_dict()), job.read()
             dist.barrier()
+    if dist.get_rank() == late_rank:
+        time.sleep(0.2)
     job.load(state)
     if reads_first:
         assert torch.equal(job.read(), values)
@@ -189,13 +191,13 @@ def read_after_updates_that_follow_a_load_of_rank_0(way, count, **options):
             time.sleep(0.2)  # Gives a read that does not wait the time to return the old values.
         job.update(100 + number)
     both = [None, None]
-    with mock.patch.object(replicas, "_LOAD_SECONDS", 600):
-        dist.all_gather_object(both, (job.read().tolist(), job.ema._engine.updates))
+    dist.all_gather_object(both, (job.read().tolist(), job.ema._engine.updates))
     assert both[0] == both[1], (way, count, options, both)
     job.close()
 
 
 def play_rollbacks():
+    replicas._LOAD_SECONDS = 600  # A replica that has given up on rank 0's load would go on without it.
     for late_rank, reads_first in itertools.product((0, 1), (False, True)):
         roll_back_to_a_state_that_lacks_its_due_step(late_rank, reads_first)
     for count in (1, 2, 4):
@@ -205,6 +207,7 @@ def play_rollbacks():
 
 
 def play_loads(way):
+    replicas._LOAD_SECONDS = 0
     if way == "EMAModel":
         load_after_the_replica_has_updated()
     for start in ("training", "stored", "new"):
@@ -231,7 +234,6 @@ if __name__ == "__main__":
     dist.init_process_group("gloo")
     warnings.simplefilter("ignore", emad.ResumeWarning)
     warnings.simplefilter("error", emad.DaemonWarning)
-    replicas._LOAD_SECONDS = 0
     if sys.argv[1] == "rollbacks":
         play_rollbacks()
     else:

@@ -105,7 +105,7 @@ def test_resume_never_reads_the_stored_run_only_for_a_load(own_daemon, loads, ev
             ema.update(model)
         ema.flush()
         is_resumed = loads in ("state", "module")
-        assert is_resumed or bytes_read(own_daemon) < model.weight.nbytes / 2
+        assert is_resumed or bytes_read(own_daemon) < model.weight.detach().numpy().nbytes / 2
     with emad.Client(own_daemon.url) as client:
         assert client.show("net")["step"] == {None: 4, "nothing": 2}.get(loads, 6)
         assert ("loss" in client.scores("net")) == (loads != "nothing")

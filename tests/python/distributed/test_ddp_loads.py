@@ -211,10 +211,13 @@ def play_loads(way):
     if way == "EMAModel":
         load_after_the_replica_has_updated()
     for start in ("training", "stored", "new"):
+        # Without optimizer=, EMAModel is local until its first step. All ranks load there, where no barrier orders them.
+        is_local = way == "EMAModel" and start != "training"
+        replicas._LOAD_SECONDS = 600 if is_local else 0
         for order in ORDERS:
             print(start, order, flush=True)
             play(way, start, order)
-        if way != "EMAModel" or start == "training":  # Without optimizer=, it is local until its first step.
+        if not is_local:
             share_one_state(way, start)
         if way == "ModelEMA":
             publish_the_next_state(start)

@@ -211,7 +211,7 @@ def play_loads(way):
     if way == "EMAModel":
         load_after_the_replica_has_updated()
     for start in ("training", "stored", "new"):
-        # Without optimizer=, EMAModel is local until its first step. All ranks load there, where no barrier orders them.
+        # Without optimizer=, EMAModel is local until its first step. All ranks load there, in no fixed order.
         is_local = way == "EMAModel" and start != "training"
         replicas._LOAD_SECONDS = 600 if is_local else 0
         for order in ORDERS:

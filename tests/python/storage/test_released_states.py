@@ -7,6 +7,7 @@ import subprocess
 import emad
 import numpy as np
 import pytest
+from c_ranks import build
 from conftest import ROOT, DaemonProcess
 from state_files import read_weights, stored_weights
 
@@ -18,6 +19,7 @@ class Opened:
     """Today's daemon on a copy of a release's state directory."""
 
     def __init__(self, release, directory):
+        self.release = release
         self.names = json.loads((STATES / f"{release}.json").read_text())
         self.state = directory / "state"
         self.state.mkdir()
@@ -179,6 +181,22 @@ def test_training_resumes_each_current_run(opened):
             "values": {"ema": recorded["values"]["ema"] / 2},
         }
         assert opened.read(name, recorded) == expected, name
+
+
+@pytest.mark.parametrize("has_run", [True, False])
+@pytest.mark.parametrize("opened", sorted(path.stem for path in STATES.glob("*.record")), indirect=True)
+def test_a_c_program_resumes_from_its_record(opened, has_run, tmp_path):
+    checkpoint = shutil.copy(STATES / f"{opened.release}.record", tmp_path)
+    if not has_run:
+        opened.client.remove("c-trainer")
+    subprocess.run([build(STATES / "c_trainer.c", tmp_path), opened.daemon.url, checkpoint], check=True)
+    uninterrupted = 1300.0
+    for step in range(1, 9):
+        uninterrupted = (uninterrupted + 1300 + step) / 2
+    expected = {"step": 8, "updates": 8, "values": {"ema": uninterrupted}}
+    assert opened.read("c-trainer", expected) == expected
+    scores = opened.client.scores("c-trainer")["accuracy"]["scores"]
+    assert [row["step"] for row in scores] == ([4, 8] if has_run else [8])
 
 
 def test_remove_leaves_only_marked_checkpoints(opened):

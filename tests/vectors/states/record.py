@@ -2,6 +2,7 @@
 """Records a state directory with a released emad: record.py BUILT_TREE COMMIT.
 
 Writes COMMIT.tar.gz, and COMMIT.json with what that release served of each run. Uses the features that the release has.
+COMMIT.record is the checkpoint of c_trainer.c: a struct emad_ema_record, and the saved values.
 """
 
 import importlib
@@ -31,7 +32,7 @@ class Release:
         self.emad = importlib.import_module("emad")
         self.has_scores = hasattr(self.emad.View, "score")
         self.has_unnamed = "unnamed" in inspect.signature(self.emad.Client.trainer).parameters
-        self.directory, self.state = directory, directory / "state"
+        self.tree, self.directory, self.state = tree, directory, directory / "state"
         self.command = [tree / "build/release/emad", "--runtime-dir", directory / "run", "--state-dir", self.state]
         self.state.mkdir(mode=0o700)
         self.start()
@@ -75,6 +76,14 @@ class Release:
         time.sleep(1.1)  # archived runs are named by the second
         return {**self.describe(name), "marked": marked}
 
+    def train_in_c(self, checkpoint):
+        program, library = self.directory / "c_trainer", self.tree / "build/release/libemad.so"
+        paths = [f"-I{self.tree}", f"-Wl,-rpath,{library.parent}"]
+        subprocess.run(["cc", *paths, HERE / "c_trainer.c", library, "-o", program], check=True)
+        checkpoint.unlink(missing_ok=True)
+        subprocess.run([program, f"ipc://{self.directory}/run/emad.sock", checkpoint], check=True)
+        return {**self.describe("c-trainer"), "marked": []}
+
     def describe(self, name):
         scores = self.client.scores(name).get("accuracy") if self.has_scores else None
         return {
@@ -95,7 +104,7 @@ def weights(value):
     return {"w": np.full(4, value, np.float32)}
 
 
-def record(release):
+def record(release, commit):
     """Returns for each name its current run and its archived runs, newest first."""
     train, client = release.train, release.client
     replace = "anew" if release.has_scores else "never"
@@ -133,6 +142,8 @@ def record(release):
         names["branched"] = {"current": resumed, "archived": [abandoned]}
     if release.has_unnamed:
         names["unnamed"] = {"current": train("unnamed", 900, range(1, 4), unnamed=True)}
+    if "emad_ema_open" in (release.tree / "client/emad.h").read_text():
+        names["c-trainer"] = {"current": release.train_in_c(HERE / f"{commit}.record")}
 
     # The release itself finds the first damage, and renames the checkpoint. The second is left for its successor.
     for name, base in (("damage-found", 1000), ("damage-unseen", 1100)):
@@ -156,7 +167,7 @@ def main(tree, commit):
     with tempfile.TemporaryDirectory() as directory:
         release = Release(Path(tree).resolve(), Path(directory))
         try:
-            names = record(release)
+            names = record(release, commit)
         finally:
             release.process.kill()
         with tarfile.open(HERE / f"{commit}.tar.gz", "w:gz") as archive:

@@ -25,6 +25,7 @@ struct store_job;
 
 struct disk_room {
 	bool was_refused;       /* the latest write found no room */
+	uint64_t lacking_bytes; /* of the failed write for which spares were last deleted; 0: one has succeeded since */
 	struct reason warning;  /* about the first write that found no room; "": none did */
 	uint64_t warned_version; /* the scored version that the warning is about; 0: it is about another write */
 	uint64_t trained_since; /* of the trainers for whom the warning is meant (facts.h) */
@@ -95,6 +96,7 @@ struct checkpoint {
 	uint64_t wall_us;         /* when it was written; 0: before this daemon started */
 	uint64_t former_version;  /* of the checkpoint before, if this daemon has written it; 0: not known */
 	uint64_t interim_version; /* `version` if that checkpoint is an interim one (checkpoint_policy.h); else 0 */
+	bool is_requested;        /* the newest one that is not interim was asked for, and no other has begun since */
 	uint32_t file_count;      /* 0: not known */
 	struct checkpoint_file files[PROFILE_COUNT_MAX];
 

@@ -167,8 +167,13 @@ static uint64_t last_ticket(const struct checkpoint *checkpoint)
 	return ticket;
 }
 
-static void answer(struct checkpoint *checkpoint, uint64_t ticket, int status)
+static void answer(struct model *model, uint64_t ticket, int status)
 {
+	struct checkpoint *checkpoint = &model->checkpoint;
+	const uint64_t request = checkpoint->asked[CHECKPOINT_FOR_REQUEST];
+
+	if (status == 0 && checkpoint->answered < request && request <= ticket)
+		checkpoint->is_requested = model_has_trainer(model);
 	checkpoint->answered = ticket;
 	checkpoint->answer = status;
 }
@@ -234,7 +239,7 @@ static void succeeded(struct service *service, const struct instant *now, struct
 	const bool warns = store_warning_is_new(&job->reason, &checkpoint->warning_checksum);
 
 	if (!was_former)
-		answer(checkpoint, job->save.answers, 0);
+		answer(model, job->save.answers, 0);
 	state_set(checkpoint, was_former && !job->save.is_former ? CHECKPOINT_NEWEST_FOLLOWS : CHECKPOINT_IDLE);
 	save_record(checkpoint, now, &job->save);
 	checkpoint->failure_count = 0;
@@ -274,7 +279,7 @@ static void written(struct service *service, const struct instant *now, struct m
 		 */
 		if (job->save.as == SAVE_MANIFEST && job->status == -ENOENT)
 			on_disk_lose(model);
-		answer(&model->checkpoint, job->save.answers, job->status);
+		answer(model, job->save.answers, job->status);
 		failed(service, now, model, job->status, store_job_message(job));
 	}
 	/* Another run has the name on disk. A trainer that starts the model again is to find that run. */
@@ -332,13 +337,14 @@ static void begin(struct service *service, const struct instant *now, struct mod
 	checkpoint->was_last = input->phase == TRAINING_FINISHED;
 	if (!job) {
 		checkpoint->refusal = ROOM_NOT_REFUSED;
-		answer(checkpoint, last_ticket(checkpoint), -ENOMEM);
+		answer(model, last_ticket(checkpoint), -ENOMEM);
 		failed(service, now, model, -ENOMEM, status_text(-ENOMEM));
 		return;
 	}
 	state_set(checkpoint, is_former ? CHECKPOINT_WRITING_FORMER : CHECKPOINT_WRITING);
 	checkpoint->writing = job;
 	checkpoint->fallback = model->facts.fallback;
+	checkpoint->is_requested &= as == SAVE_MANIFEST || decision->is_interim;
 	if (as == SAVE_CHECKPOINT)
 		retention_set(&service->settings, model, input, &job->save);
 	for (uint32_t p = 0; as == SAVE_MANIFEST && p < job->save.file_count; p++)
@@ -400,7 +406,7 @@ void checkpoint_settle(struct service *service, const struct instant *now, struc
 		begin(service, now, model, &input, &decision,
 		      decision.content == CHECKPOINT_FORMER ? model_former_slot(model) : model->versions.current);
 	else if (decision.content == CHECKPOINT_NOTHING && demand != CHECKPOINT_UNASKED && !checkpoint->writing)
-		answer(checkpoint, last_ticket(checkpoint), 0);
+		answer(model, last_ticket(checkpoint), 0);
 }
 
 void checkpoint_write_scored(struct service *service, const struct instant *now, struct model *model, uint32_t slot)

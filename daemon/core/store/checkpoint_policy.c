@@ -149,6 +149,16 @@ static uint64_t unasked_due_ms(const struct checkpoint *checkpoint, const struct
 	return UINT64_MAX;
 }
 
+static bool is_only_for_score(const struct checkpoint *checkpoint, const struct checkpoint_input *input)
+{
+	const enum checkpoint_purpose demand = checkpoint_demand(checkpoint);
+
+	/* One that has found no room must not replace a requested checkpoint when it is retried. */
+	if (checkpoint->state == CHECKPOINT_FAILED && checkpoint->is_requested && !has_ended(input))
+		return demand <= CHECKPOINT_FOR_SCORE && periodic_due_ms(checkpoint, input) > input->now_ms;
+	return demand == CHECKPOINT_FOR_SCORE && unasked_due_ms(checkpoint, input) > input->now_ms;
+}
+
 struct checkpoint_decision checkpoint_decide(const struct checkpoint *checkpoint, const struct checkpoint_input *input)
 {
 	const enum checkpoint_purpose demand = checkpoint_demand(checkpoint);
@@ -170,10 +180,8 @@ struct checkpoint_decision checkpoint_decide(const struct checkpoint *checkpoint
 	if (decision.content == CHECKPOINT_NOTHING || checkpoint->state >= CHECKPOINT_WRITING || input->is_blocked ||
 	    (defers && !input->is_stopping))
 		return decision;
-	decision.due_ms = unasked_due_ms(checkpoint, input);
-	decision.is_interim = decision.content == CHECKPOINT_NEWEST && demand == CHECKPOINT_FOR_SCORE &&
-			      checkpoint->owns && !input->is_sharded && decision.due_ms > input->now_ms;
-	if (demand != CHECKPOINT_UNASKED)
-		decision.due_ms = 0;
+	decision.due_ms = demand == CHECKPOINT_UNASKED ? unasked_due_ms(checkpoint, input) : 0;
+	decision.is_interim = decision.content == CHECKPOINT_NEWEST && checkpoint->owns && !input->is_sharded &&
+			      is_only_for_score(checkpoint, input);
 	return decision;
 }

@@ -4,7 +4,7 @@
  *
  * A checkpoint that only stores a score which is not a best one is an interim one. It postpones no other and displaces
  * none, and the next one replaces it. Otherwise evaluations of a run that has diverged would soon push out the
- * checkpoints to roll back to.
+ * checkpoints to roll back to. On a tight disk it does replace the one before, unless somebody has asked for that.
  */
 #pragma once
 

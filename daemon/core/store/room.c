@@ -84,15 +84,16 @@ static bool replaces_its_like(const struct store_job *job)
 static struct room_write write_of(const struct store_job *job)
 {
 	const struct job_room *room = &job->room;
-	/* If the write has failed by itself, as under a quota, the disk counts as full, and any spare is worth a try.
-	 */
-	const bool is_measured = room->refusal != ROOM_NOT_REFUSED;
+	const uint64_t all_bytes = store_job_bytes(job), left_bytes = room->write_bytes ? room->write_bytes : all_bytes;
 
+	/* A write that has failed by itself, as under a quota, needs room for the files that it has not completed. */
+	if (room->refusal == ROOM_NOT_REFUSED)
+		return (struct room_write){.bytes = left_bytes < all_bytes ? left_bytes : all_bytes};
 	return (struct room_write){
-		.bytes = is_measured ? room->write_bytes : 1,
-		.free_bytes = is_measured ? room->free_bytes : 0,
+		.bytes = room->write_bytes,
+		.free_bytes = room->free_bytes,
 		.reserve_bytes = room->reserve_bytes,
-		.only_has_to_fit = room->is_required || !is_measured || replaces_its_like(job),
+		.only_has_to_fit = room->is_required || replaces_its_like(job),
 		.has_yielded = room->has_yielded,
 	};
 }
@@ -108,7 +109,7 @@ static void file_drop(struct service *service, const struct instant *now, struct
 		      file->fate == ROOM_GOES_AFTER ? " once a newer checkpoint is complete" : "");
 	if (file->class == ROOM_REPLACED_CHECKPOINT) {
 		job->save.keep_count = room_files_keep_count(service, model, job);
-		job->save.is_interim = false;
+		job->save.is_interim = model->checkpoint.is_requested;
 	} else if (file->class == ROOM_SPARE_CHECKPOINT) {
 		cleanup_checkpoint(service, now, directory, &(struct generation_name){file->step, file->version});
 	} else {
@@ -124,8 +125,11 @@ static void file_drop(struct service *service, const struct instant *now, struct
 static bool room_make(struct service *service, const struct instant *now, struct model *model, struct store_job *job)
 {
 	const struct room_write write = write_of(job);
+	const bool has_failed = job->room.refusal == ROOM_NOT_REFUSED;
+	/* Deleting frees nothing under an exceeded quota. It has helped only if a write gets further than before. */
+	const bool is_in_vain = has_failed && model->room.lacking_bytes > 0 && write.bytes >= model->room.lacking_bytes;
 	size_t count = 0;
-	struct room_file *files = room_files_list(service, now, model, job, &count);
+	struct room_file *files = is_in_vain ? NULL : room_files_list(service, now, model, job, &count);
 	const bool is_written = files && room_decide(&write, files, count);
 
 	job->room.freed_bytes = 0;
@@ -136,8 +140,10 @@ static bool room_make(struct service *service, const struct instant *now, struct
 			job->room.freed_bytes += files[i].bytes;
 	}
 	free(files);
-	job->room.is_admitted = is_written && (job->room.refusal != ROOM_NOT_REFUSED || job->room.freed_bytes > 0);
-	return job->room.is_admitted;
+	if (has_failed && is_written)
+		model->room.lacking_bytes = write.bytes;
+	job->room.is_admitted |= is_written && !has_failed;
+	return is_written;
 }
 
 /* ---- results ----------------------------------------------------------------------------------------------------- */
@@ -178,8 +184,10 @@ bool room_retry(struct service *service, const struct instant *now, struct model
 	if (job->status == 0 && store_job_saves(job, SAVE_VERSION) &&
 	    job->save.name.version == model->room.warned_version)
 		model->room.warning.text[0] = '\0';
-	if (!error)
+	if (!error) {
+		model->room.lacking_bytes = 0;
 		return false;
+	}
 	if (is_outdated(service, model, job)) {
 		job->status = -ECANCELED;
 		return false;

@@ -13,7 +13,7 @@ enum room_class {
 	ROOM_SPARE_VERSION,    /* a former best, or another version whose evaluation has ended */
 	ROOM_SPARE_CHECKPOINT, /* a newer one is complete */
 	ROOM_LISTED_BEST,      /* a former best that is still the best in the newest checkpoint's manifest */
-	ROOM_OUTDATED_BEST,    /* a beaten best that is worth less than the write, and goes if that needs its room */
+	ROOM_OUTDATED_BEST,    /* a shard of the best that the write replaces; it goes if that needs its room */
 	ROOM_REPLACED_CHECKPOINT,
 	ROOM_REPLACED_BEST, /* the checkpoint that follows the write finds it as ROOM_LISTED_BEST */
 	ROOM_RESULT,

@@ -74,6 +74,7 @@ static int contents_write(const struct files_place *place, int directory, struct
 		const struct files_content content = {names.final, item->bytes, item->byte_count, &item->checksum};
 
 		code = files_file_write(place, directory, names.temporary, &content, reason);
+		job->room.write_bytes -= code ? 0 : item->byte_count;
 	}
 	if (!code)
 		code = manifest_write(place, directory, job, reason);

@@ -55,6 +55,92 @@ def test_checkpoints_that_somebody_wants_are_no_spares(disk, emactl, setting, ma
         assert disk.checkpoints() == kept and disk.free() > 1.4
 
 
+@pytest.mark.parametrize("is_scored", [False, True])
+@pytest.mark.parametrize("later_room", [4.5, 5.5])
+def test_a_score_does_not_displace_a_requested_checkpoint(disk, is_scored, later_room):
+    disk.start()
+    disk.leave(6.5)
+    with disk.trainer() as trainer:
+        disk.score(trainer, 1, accuracy=9)
+        disk.score(trainer, 2, accuracy=1) if is_scored else push(disk, trainer, 2)
+        disk.client.checkpoint(NAME)
+        disk.leave(later_room)
+        for step in (3, 4, 5):
+            disk.score(trainer, step, accuracy=1)
+            disk.settle()
+            assert disk.checkpoints() == [2] + [step] * (later_room > 5) and disk.free() >= 4
+        disk.score(trainer, 6, accuracy=10)
+        disk.settle()
+        assert disk.best() == disk.checkpoint()["step"] == 6 and disk.free() >= 4
+
+
+@pytest.mark.long
+def test_a_requested_checkpoint_outlasts_retries_until_a_periodic_one_is_due(disk):
+    disk.start("checkpoint-updates=5")
+    disk.leave(6.5)
+    with disk.trainer() as trainer:
+        disk.score(trainer, 1, accuracy=9)
+        disk.client.checkpoint(NAME)
+        disk.score(trainer, 2, accuracy=1)
+        until(lambda: disk.checkpoint()["failures"] > 1)
+        assert disk.checkpoints() == [1]
+        push(disk, trainer, 3, 4, 5, 6)
+        until(lambda: disk.checkpoints() == [6])
+
+
+@pytest.mark.parametrize("is_quota", [False, True])
+def test_the_last_checkpoint_does_not_take_the_room_of_the_stored_best(disk, is_quota):
+    disk.start()
+    disk.leave(6.5)
+    with disk.trainer() as trainer:
+        disk.score(trainer, 1, accuracy=1)
+        with disk.snapshot():
+            disk.limit_files() if is_quota else disk.leave(0.5)
+            disk.score(trainer, 2, accuracy=2)
+            trainer.close()
+            disk.settle()
+    assert disk.versions() == disk.checkpoints() == [1]
+
+
+def test_a_failed_write_takes_only_the_spare_that_it_needs(disk):
+    disk.start()
+    with disk.trainer() as trainer:
+        for step in range(1, 7):
+            disk.score(trainer, step, accuracy=step)
+        push(disk, trainer, 7)
+        disk.limit_files()
+        assert disk.client.checkpoint(NAME) == 7
+        assert disk.versions() == [2, 3, 4, 5, 6] and disk.checkpoints() == [6, 7]
+
+
+def test_no_further_spare_goes_until_deleting_has_helped(disk):
+    disk.start()
+    with disk.trainer() as trainer:
+        for step in range(1, 7):
+            disk.score(trainer, step, accuracy=step)
+        with disk.snapshot():
+            disk.limit_files()
+            for step in (7, 8):
+                disk.score(trainer, step, accuracy=0)
+                with pytest.raises(OSError, match="No space left"):
+                    disk.client.checkpoint(NAME)
+            assert disk.versions() == [2, 3, 4, 5, 6] and disk.checkpoints() == [5, 6]
+        assert disk.client.checkpoint(NAME) == 8
+        push(disk, trainer, 9)
+        disk.limit_files()
+        assert disk.client.checkpoint(NAME) == 9 and disk.versions() == [3, 4, 5, 6]
+
+
+def test_a_write_that_lacks_only_room_for_its_manifest_takes_another_spare(disk):
+    disk.start("keep-free=0")
+    with disk.trainer() as trainer:
+        for step in range(1, 7):
+            disk.score(trainer, step, **{f"accuracy{index}": step for index in range(16)})
+        push(disk, trainer, 7)
+        disk.leave(0)
+        assert disk.client.checkpoint(NAME) == 7 and disk.versions() == [3, 4, 5, 6]
+
+
 def test_a_snapshot_that_replaces_another_only_has_to_fit(disk):
     disk.start()
     with disk.trainer(schedule="constant:decay=0.5,snapshot=1,keep=1") as trainer:
@@ -352,6 +438,17 @@ def test_nodes_with_different_room_keep_the_same_best(disks, tmp_path, room):
     for client in readers(nodes, tmp_path):
         with client.view(NAME, best="accuracy") as view:
             assert view.step == 10 and sorted(view) == ["w0", "w1"]
+
+
+def test_nodes_keep_their_shards_of_the_best_under_an_exceeded_quota(disks):
+    with sharded(disks) as (nodes, validate):
+        validate(1, accuracy=1)
+        with nodes[0].snapshot(), nodes[1].snapshot():
+            for disk in nodes:
+                disk.settle()
+                disk.limit_files()
+            validate(2, accuracy=2)
+            assert [disk.versions() for disk in nodes] == [[1], [1]]
 
 
 @pytest.mark.parametrize("last", [3, 4])

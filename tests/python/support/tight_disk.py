@@ -1,5 +1,6 @@
 """A daemon on a small file system of its own, whose free space a test sets in versions of one model."""
 
+import contextlib
 import os
 import shutil
 import subprocess
@@ -54,6 +55,20 @@ class Disk:
         """Writes another program's file."""
         with open(self.path / name, "wb") as file:
             os.posix_fallocate(file.fileno(), 0, max(1, int(versions * VERSION)))
+
+    def limit_files(self, count=0):
+        """Allows so many more files. As under a quota, writes then fail although df shows room."""
+        disk = os.statvfs(self.path)
+        limit = disk.f_files - disk.f_ffree + count
+        subprocess.run(["mount", "-o", f"remount,nr_inodes={limit}", self.path], check=True)
+
+    @contextlib.contextmanager
+    def snapshot(self):
+        """Meanwhile, deleting what the state directory has now frees nothing, as with a file system's snapshot."""
+        with contextlib.ExitStack() as stack:
+            for path in self.state.rglob("*"):
+                stack.callback(os.close, os.open(path, os.O_RDONLY))
+            yield
 
     def trainer(self, name=NAME, schedule="constant:decay=0.5", **options):
         return self.client.trainer(name, weights(0), profiles={"ema": schedule}, **options)

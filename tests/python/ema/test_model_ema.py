@@ -74,6 +74,16 @@ def test_runs_without_a_name_do_not_fill_the_memory(tmp_path, model):
         assert daemon.stop() == 0
 
 
+def test_a_load_walks_the_model_at_most_four_times(client, model, monkeypatch):
+    walks, walk = [], emad._models.modules.Places.__init__
+    with ModelEMA(model, client=client) as ema:
+        ema.update(model)
+        state = ema.state_dict()
+        monkeypatch.setattr(emad._models.modules.Places, "__init__", lambda *given: walks.append(walk(*given)))
+        ema.load_state_dict(state)
+        assert len(walks) <= 4
+
+
 def test_average_parameters_swaps_and_restores(client, name, model):
     with ModelEMA(model, 0.5, tau=1e-9, name=name, client=client) as ema:
         change(model)

@@ -4,6 +4,8 @@ import emad.torch
 import pytest
 import torch
 from ema_classes import KINDS, Training
+from emad._models import mirror
+from emad._models.samples import bit_sums
 
 pytestmark = pytest.mark.filterwarnings("ignore::emad.ResumeWarning")
 
@@ -27,7 +29,7 @@ def move(ema):
 
 @pytest.mark.parametrize("write", [broadcast, move])
 @pytest.mark.parametrize("kind", ["AveragedModel", "ModelEmaV3"])
-def test_a_rerun_inherits_nothing(client, name, kind, write):
+def test_a_rerun_inherits_nothing(one_process, client, name, kind, write):
     stored, job = rerun(kind, client, name)
     with job.ema, (alone := Training(kind, seed=1, client=client)).ema:
         assert (job.shown(), job.ema.n_averaged) == (stored, 5)
@@ -69,6 +71,81 @@ def test_in_a_process_group_only_a_submodule_is_broadcast(one_process, client, n
         holder = torch.nn.Sequential(module) if has_parent else module
         broadcast(holder)
         assert (job.train(2).shown() == alone.train(2).shown()) == has_parent
+
+
+LOOPS = {
+    "state": lambda ema: ema.state_dict().values(),
+    "module's state": lambda ema: ema.module.state_dict().values(),
+    "module's tensors": lambda ema: [*ema.module.parameters(), *ema.module.buffers()],
+    "own tensors": lambda ema: [*ema.parameters(), *ema.buffers()],
+}
+
+
+@pytest.mark.parametrize(
+    ("loop", "has_group"), [(loop, False) for loop in LOOPS] + [(loop, True) for loop in LOOPS if loop != "own tensors"]
+)
+def test_a_loop_that_writes_into_a_frozen_ema_is_a_load(request, client, name, loop, has_group):
+    if has_group:
+        request.getfixturevalue("one_process")
+    _, job = rerun("ModelEmaV3", client, name)
+    with job.ema as ema:
+        torch.nn.Sequential(ema).requires_grad_(False)
+        for tensor in LOOPS[loop](ema):
+            tensor.copy_(tensor.clone())
+        before = ema.module[0].weight.clone()
+        job.train(1)
+        assert torch.allclose(ema.module[0].weight, before.lerp(job.model[0].weight, 0.2))
+
+
+class Holder(torch.nn.Module):
+    def __init__(self, job):
+        super().__init__()
+        self.net, self.ema = job.model, job.ema.requires_grad_(False)
+
+    def forward(self, inputs):
+        return self.net(inputs)
+
+
+@pytest.mark.filterwarnings("ignore:.*torch.distributed is")
+@pytest.mark.parametrize("order", ["load wrap run", "wrap load run", "wrap run load", "save wrap run", "wrap save run"])
+def test_under_ddp_a_load_in_place_counts_and_a_save_does_not(one_process, client, name, order):
+    _, job = rerun("AveragedModel", client, name)
+    with job.ema as ema:
+        holder, before = Holder(job), ema.module[0].weight.detach().clone()
+        for event in order.split():
+            if event == "wrap":
+                wrapped = torch.nn.parallel.DistributedDataParallel(holder)
+            elif event == "run":
+                wrapped(torch.randn(4, 3)).sum().backward()
+            else:
+                state = holder.state_dict()
+                for key in state if event == "load" else ():
+                    if key.startswith("ema."):
+                        state[key].copy_(state[key].clone())
+        weight = job.train(1).model[0].weight
+        assert ema.n_averaged == (6 if "load" in order else 1)
+        assert torch.allclose(ema.module[0].weight, before.lerp(weight, 0.2) if "load" in order else weight)
+
+
+@pytest.mark.parametrize("has_parent", [False, True])
+@pytest.mark.parametrize("kind", ["ModelEMA", "AveragedModel", "ModelEmaV3", "EMA"])
+def test_a_teacher_sums_its_buffers_only_if_ddp_can_broadcast_them(one_process, client, monkeypatch, kind, has_parent):
+    job, summed = Training(kind, client=client), []
+    with job.ema as ema:
+        monkeypatch.setattr(mirror, "bit_sums", lambda tensors: summed.extend(tensors) or bit_sums(tensors))
+        is_module = isinstance(ema, emad.torch.AveragedModel)
+        teacher = ema.requires_grad_(False) if is_module else ema.ema_model if kind == "EMA" else ema.ema
+        holder = torch.nn.Sequential(*[teacher] * has_parent)
+        # The group has one rank, which has no replicas.
+        ema._engine.shadow.mirror._may_be_broadcast = lambda is_buffer: is_buffer
+        for _ in range(3):
+            job.train(1)
+            summed.clear()
+            for buffer in list(holder.buffers()):
+                buffer.copy_(buffer.clone())
+            assert not ema._engine.shadow.mirror.written()
+            job.shown()
+        assert bool(summed) == has_parent
 
 
 @pytest.mark.parametrize("is_replaced", [False, True])

@@ -23,7 +23,7 @@ from .._ema.module_source import ModuleSource
 from .._ema.options import Options, options_of, takes_options
 from .._ema.record import Schedule
 from .._ema.schedules import Fixed, with_key
-from .._ema.setup import Setup
+from .._ema.setup import Setup, is_distributed
 from .._ema.shadow import ShadowStyle
 from .._ema.unaveraged import Carrier, base_entries, name_of, scales_in
 from .._errors import CREATE_IN_RANKS, RefusedError, ScheduleError
@@ -117,7 +117,7 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         # this value equals Engine.generation, which increases when a state is loaded. -1 means out of sync.
         self._own_generation = -1
         self._counter, self._is_strict = Counter(), False
-        # Whether the script has accessed `n_averaged` by name, as an assignment does, and to() and DDP do not.
+        # Whether the script has accessed `n_averaged` by name or through state_dict(), which to() and DDP never do.
         self._is_count_accessed = False
         # Whether a parent has listed its modules, which creates `.module`, and the warning if that is on a GPU.
         self._is_listed, self._gpu_warning = False, Once()
@@ -309,6 +309,7 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
                 layout[keys[canonical]] = value
         if not is_beside:
             self._show_count()
+            self._is_count_accessed = True
         elif prefix + "n_averaged" in layout:
             layout[prefix + "n_averaged"] = torch.tensor((state.updates or 0) - engine.updates + engine.counted)
         if self.is_sharded and state.others:
@@ -540,10 +541,11 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         Before the first update the buffer may show a stored run's count. If to() or DDP's broadcast writes that back,
         the script has not asked for that run.
         """
-        engine = self._engine
-        count = self._counter.assigned(buffers_of(self)["n_averaged"], may_wait=engine.is_pending)
+        engine, buffer = self._engine, buffers_of(self)["n_averaged"]
+        count = self._counter.assigned(buffer, may_wait=engine.is_pending)
         is_shown = count == self._counter.shown or engine.topology.follows  # A replica receives rank 0's count.
-        return None if is_shown and engine.is_pending and not self._is_count_accessed else count
+        may_be_written_back = is_shown and engine.is_pending and not self._is_count_accessed
+        return None if may_be_written_back and (is_distributed() or self._counter.is_replaced(buffer)) else count
 
     def _forget_count_access(self) -> None:
         """Called before to() or DDP writes to the buffers, so that an earlier read does not make that an assignment."""

@@ -27,6 +27,9 @@ class Counter:
         else:
             self.shown, self._mark = count, (buffer.fill_(count), buffer._version)
 
+    def is_replaced(self, buffer: torch.Tensor) -> bool:
+        return buffer is not self._mark[0]
+
     def assigned(self, buffer: torch.Tensor, may_wait: bool) -> int | None:
         """Returns the value that the script has written into the buffer since show(), or None.
 

@@ -95,9 +95,11 @@ class ShadowAccess:
         """Discards the pending writes to the shadow model, such as those of a failed load."""
         self.shadow.overruled(lambda: None)
 
+    @entry
     def on_listed(self) -> None:
         """Records that modules() has handed out the shadow model, so that a parent may write its values back."""
-        self.shadow.mirror.is_listed = True
+        if not (self.turns.is_interrupting or is_exporting()):
+            self.shadow.mirror.hand_out(is_listed=True)
 
     def on_read(self, is_forward: bool) -> None:
         """Refreshes the shadow model before a read. Reads outside the training thread do not trigger a refresh."""
@@ -151,6 +153,8 @@ class ShadowAccess:
         - `is_kept` is set, which means that the script is using a reference to the module that it obtained earlier.
         """
         record, module = self._session.record, self.shadow.mirror.module
+        if not (is_kept or self.turns.is_interrupting):
+            self.shadow.mirror.hand_out(is_listed=False)
         is_teacher = self._last_read in ((record.generation, record.count.updates - back) for back in (0, 1))
         may_be_stale = is_kept or (is_teacher and record.phase is Phase.OPEN and self._session.is_open)
         if module is not None and may_be_stale:

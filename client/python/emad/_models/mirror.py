@@ -32,8 +32,7 @@ class Mirror:
         """`may_be_broadcast(is_buffer)` says whether DDP may yet overwrite such tensors with their own values."""
         self._may_be_broadcast = may_be_broadcast
         self._sums: dict[int, int] = {}  # The checksums of those tensors at the last remember(), by their indices.
-        self.is_listed = False
-        """Whether the module was reached through the modules() or parameters() of a module that holds it."""
+        self._is_listed = False  # See hand_out().
         self.is_loaded = False
         """Whether load_state_dict() was called on the module, and the EMA has not taken those values yet."""
         self.module: torch.nn.Module | None = None
@@ -93,7 +92,20 @@ class Mirror:
 
     def forget(self) -> None:
         """Marks the module as stale, so that the EMA is copied into it again."""
-        self.key, self.updates = (0, 0), -1
+        self.key, self.updates, self._is_listed = (0, 0), -1, False
+
+    def hand_out(self, is_listed: bool) -> None:
+        """Records how the module was reached, unless the script has already written to it.
+
+        DDP lists the modules() of emad's class right before each broadcast. A script that loads values in place gets
+        the tensors by name or from state_dict(), which DDP never does.
+        """
+        if is_listed != self._is_listed and self.module is not None and not self.is_at_work:
+            with self.at_work():
+                if not self.written():
+                    self._is_listed = is_listed
+                    if is_listed and not self._sums:
+                        self._take_sums(self._tensors())
 
     def places(self) -> list[Place]:
         assert self.module is not None
@@ -115,9 +127,7 @@ class Mirror:
         self._writes = [tensor._version for tensor in tensors]
         self._samples.take(self._sampled(tensors))
         places, self._quick = self.places(), None
-        kinds = list(filter(self._may_be_broadcast, (False, True)))
-        summed = [index for index, place in enumerate(places) if place.is_buffer in kinds]
-        self._sums = dict(zip(summed, bit_sums([tensors[index] for index in summed])))
+        self._take_sums(tensors)
         if self._places is not None and all(
             isinstance(place.table, dict) and not hasattr(place.raw(), "to_local") for place in places
         ):
@@ -128,6 +138,13 @@ class Mirror:
                 [not place.is_buffer for place in places],
             )
         self.is_filling = False
+
+    def _take_sums(self, tensors: list[torch.Tensor]) -> None:
+        kinds = list(filter(self._may_be_broadcast, (False, True)))
+        if kinds == [True] and self._buffers and not self._is_in_reach():
+            kinds = []  # Training has begun, and nobody broadcasts these buffers.
+        summed = [index for index, place in enumerate(self.places()) if place.is_buffer in kinds]
+        self._sums = dict(zip(summed, bit_sums([tensors[index] for index in summed])))
 
     def is_other(self) -> bool:
         """Returns whether the module's tensor names have changed since take(), as they do after fuse()."""
@@ -211,18 +228,21 @@ class Mirror:
         kept = [index for index in self._sums if tensors[index].data_ptr() == self._addresses[index]]
         are_all = written == {index for index in kept if places[index].is_buffer in kinds}
         may_be_loaded = self.is_loaded or isinstance(self.module, torch.jit.ScriptModule)  # That has no load hook.
-        has_group = torch.distributed.is_available() and torch.distributed.is_initialized()
-        # Without a parent, only the script itself can have written, as in a loop of copy_().
-        if may_be_loaded or not (are_all and (self.is_listed or (has_group and self._has_parent))):
+        if may_be_loaded or not (are_all and self._is_in_reach()):
             return False
         return [self._sums[index] for index in kept] == bit_sums([tensors[index] for index in kept])
+
+    def _is_in_reach(self) -> bool:
+        """Whether DDP may have the tensors. Otherwise only the script can write to them, as in a loop of copy_()."""
+        has_group = torch.distributed.is_available() and torch.distributed.is_initialized()
+        return has_group and (self._is_listed or self._has_parent)
 
     @functools.cached_property
     def _has_parent(self) -> bool:
         """Whether a module of the script holds this one. A child has no link to its parent, so that takes a search."""
         modules = (one for one in gc.get_objects() if issubclass(type(one), torch.nn.Module))
         tables = (vars(one).get("_modules") for one in modules)
-        # emad's own classes have a Table, and report their parents with `is_listed`.
+        # emad's own classes have a Table, and report their parents with hand_out().
         plain = (table for table in tables if isinstance(table, dict) and not isinstance(table, Table))
         return any(child is self.module for table in plain for child in table.values())
 

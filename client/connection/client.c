@@ -10,6 +10,7 @@
 #include "client/connection/system_daemon.h"
 #include "client/connection/url.h"
 #include "client/connection/wait.h"
+#include "proto/system/memory_group.h"
 
 #include <errno.h>
 #include <inttypes.h>
@@ -20,6 +21,11 @@
 #include <unistd.h>
 
 enum { TIMEOUT_DEFAULT_MS = 10000 };
+
+uint64_t emad_cpu_count(void)
+{
+	return cpu_usable_count();
+}
 
 const char *emad_release(void)
 {

@@ -49,6 +49,8 @@ emad.Client.__init__.__defaults__ = (None, float(WAIT_SECONDS))
 # A read waits as long for a daemon that is away, and many tests kill theirs. So that wait passes in one second.
 # faults/test_restart_waits.py tests it with a clock of its own.
 restarts.time = types.SimpleNamespace(monotonic=lambda: time.monotonic() * WAIT_SECONDS, sleep=time.sleep)
+# Many tests need a background copy, and so an idle CPU, whatever the machine has. ema/test_idle_cpu.py takes it away.
+cpu_count, emad._library.cpu_count = emad._library.cpu_count, lambda: sys.maxsize
 
 
 def pytest_configure(config):

@@ -98,6 +98,11 @@ def version() -> str:
     return load().emad_release().decode()
 
 
+def cpu_count() -> int:
+    """How many CPUs this thread may use, by its affinity and its cgroup's quota."""
+    return int(load().emad_cpu_count())
+
+
 def _candidates() -> List[str]:
     named = os.environ.get("EMAD_LIBRARY")
     if named:

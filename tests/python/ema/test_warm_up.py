@@ -118,3 +118,15 @@ def test_the_warning_comes_once_with_the_first_result_at_which_it_is_true(client
                 results[first]()
             for result in results.values():
                 result()
+
+
+def test_a_tau_of_zero_means_no_warm_up(client):
+    model, expected = torch.nn.Linear(1, 1, bias=False), torch.zeros(1, 1)
+    torch.nn.init.zeros_(model.weight)
+    with emad.torch.ModelEMA(model, 0.9, tau=0, client=client) as ema:
+        for step in range(1, 4):
+            torch.nn.init.constant_(model.weight, step)
+            ema.update(model)
+            expected.mul_(0.9).add_((1 - 0.9) * model.weight.detach())
+            assert torch.equal(ema.ema.weight, expected)
+        assert (ema.tau, ema.decay(0), ema.decay(1)) == (0, 0.9, 0.9)

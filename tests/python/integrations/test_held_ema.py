@@ -5,6 +5,7 @@ As a program this file is one rank.
 
 import multiprocessing
 import pickle
+import re
 import sys
 import warnings
 from pathlib import Path
@@ -19,7 +20,7 @@ pl = pytest.importorskip("lightning.pytorch")
 
 import devices
 import emad.torch
-from conftest import IMPORT_PATH
+from conftest import IMPORT_PATH, ROOT
 from emad._ema.resume import names
 from pages import examples
 from ranks import need_gloo, run_ranks
@@ -29,6 +30,8 @@ from test_random_scripts import CLASSES
 device = devices.device
 RECIPE = {}
 exec(examples("client/docs/migrating.md", "## In a LightningModule")[0][1], RECIPE)  # noqa: S102
+PAGE = (ROOT / "client/docs/migrating.md").read_text()
+FROZEN = re.search(r"freeze `(\w+)` and `(\w+)`\W+with `.requires_grad_\(False\)`", PAGE).groups()
 
 
 class Twins(RECIPE["Module"]):
@@ -46,6 +49,8 @@ class Twins(RECIPE["Module"]):
     def configure_model(self):
         if self.ema is None:
             self.ema = self.use.make(getattr(emad.torch, self.hparams.kind), self.net, name=self.ema_name)
+            if self.hparams.kind in FROZEN:
+                self.ema.requires_grad_(False)
 
     def on_train_batch_end(self, *_):
         self.use.update(self.ema, self.net)
@@ -80,7 +85,7 @@ def fit(module, epochs, resumed=None, **settings):
 
 def play(kind, name, folder, world=1, place="cpu", precision="32-true"):
     def settings():
-        strategy = SimulatedDDP(process_group_backend="gloo", find_unused_parameters=True)
+        strategy = "ddp" if place == "cpu" else SimulatedDDP(process_group_backend="gloo")
         if world == 1:
             strategy = pl.strategies.SingleDeviceStrategy(torch.device(place, None if place == "cpu" else 0))
         accelerator = "cpu" if place == "cpu" else Simulated()

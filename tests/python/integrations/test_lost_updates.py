@@ -27,6 +27,7 @@ transformers = pytest.importorskip("transformers")
 import emad.lightning
 import emad.transformers
 from conftest import IMPORT_PATH, DaemonProcess, restart_hang_timer, sampled
+from ema_classes import Training
 from lightning_package import pl
 from nodes import running_nodes
 from ranks import need_gloo, run_ranks
@@ -45,6 +46,7 @@ class Net(pl.LightningModule):
         super().__init__()
         self.weight = torch.nn.Parameter(torch.zeros(job.width))
         self.register_buffer("statistic", torch.zeros(()))
+        self.register_buffer("running_var", torch.ones(()))
         self.on_step = job.on_step
 
     def forward(self, labels):
@@ -70,6 +72,7 @@ class Job:
     steps: int = STEPS
     first: int = 0
     width: int = 4
+    saved: int = SAVED
     arguments: dict = dataclasses.field(default_factory=dict)
 
     def run(self):
@@ -107,11 +110,11 @@ class Job:
             ema.copy_to(model)
 
     def lightning(self):
-        saving = pl.callbacks.ModelCheckpoint(self.folder, "last", every_n_train_steps=SAVED, save_top_k=-1)
+        saving = pl.callbacks.ModelCheckpoint(self.folder, "last", every_n_train_steps=self.saved, save_top_k=-1)
         callback = emad.lightning.EMACallback(**self.options)
         trainer = pl.Trainer(
-            accelerator="cpu", max_steps=self.steps, callbacks=[callback, *[saving] * (self.steps == SAVED)],
-            enable_checkpointing=self.steps == SAVED, logger=False, enable_progress_bar=False,
+            accelerator="cpu", max_steps=self.steps, callbacks=[callback, *[saving] * (self.steps == self.saved)],
+            enable_checkpointing=self.steps == self.saved, logger=False, enable_progress_bar=False,
             enable_model_summary=False, **self.arguments,
         )  # fmt: skip
         with closing(callback):
@@ -232,6 +235,39 @@ def test_an_ema_has_stopped_after_a_tenth_and_ten_updates(daemon, tmp_path, name
     assert math.ceil(job.weight) == (steps if is_kept else last)
 
 
+@pytest.mark.parametrize(
+    ("buffer", "value", "last", "is_kept"),
+    [
+        ("statistic", math.nan, 12, False),
+        ("statistic", math.nan, 11, True),
+        ("statistic", math.inf, 12, True),
+        ("running_var", math.inf, 12, False),
+    ],
+)
+@pytest.mark.parametrize("loop", ["lightning", "trainer"])
+def test_spoiled_statistics_count_as_divergence_in_the_second_half(
+    daemon, tmp_path, name, loop, buffer, value, last, is_kept
+):
+    events = {last + 1: lambda model: getattr(model, buffer).fill_(value)}
+    job = Job(loop, tmp_path, {"url": daemon.url, "name": name}, events).run()
+    assert job.stops == [last] and f"'{buffer}' is not finite" in job.warned[-1]
+    assert math.ceil(job.weight) == (STEPS if is_kept else last)
+    assert getattr(job.model, buffer).isfinite() != is_kept
+
+
+def test_an_ema_that_has_lost_nothing_has_not_stopped_whatever_its_interval_was(daemon, tmp_path, name):
+    options = {"url": daemon.url, "name": name}
+    first = Job("lightning", tmp_path, {**options, "every": 14}, steps=27, saved=27).run()
+    again = Job("lightning", tmp_path, options, steps=27, first=27).run()
+    assert (again.weight, again.stops) == (first.weight, []) and math.ceil(first.weight) == 14
+
+
+@pytest.mark.parametrize("loop", LOOPS)
+def test_a_tau_of_zero_gives_a_constant_decay(daemon, tmp_path, name, loop):
+    options = {"url": daemon.url, "name": name, "schedule": None, "decay": 0.5, "tau": 0}
+    assert Job(loop, tmp_path, options, steps=3).run().weight == 2.125
+
+
 def test_the_best_checkpoint_keeps_its_raw_weights_if_its_ema_had_stopped(daemon, tmp_path, name):
     arguments = {"save_strategy": "steps", "eval_strategy": "steps", "save_steps": 20, "eval_steps": 20}
     arguments.update(load_best_model_at_end=True, prediction_loss_only=True)
@@ -285,6 +321,19 @@ def test_a_rerun_that_can_never_fit_raises(small, tmp_path, loop, resume):
     with emad.Client(small.url) as client, client.trainer("neighbor", {"w": torch.zeros(1)}):
         assert isinstance(job.run().error, emad.OutOfMemoryError) and job.made == (resume is None)
         assert client.show("net")["step"] == SAVED
+
+
+@pytest.mark.parametrize("kind", ["ModelEMA", "AveragedModel", "ModelEmaV3"])
+def test_a_refusal_only_warns_if_the_first_update_comes_late(small, kind):
+    def wide():
+        return torch.nn.Sequential(torch.nn.Linear(3, 2**18), torch.nn.Linear(2**18, 3))
+
+    Training(kind, url=small.url, name="net").train(2).ema.close()
+    with (job := Training(kind, 1, layers=wide, url=small.url, name="net")).ema:
+        for _ in range(11):
+            job.optimizer.step()
+        with pytest.warns(emad.DaemonWarning, match="could not be averaged"):
+            job.update()
 
 
 def test_a_rerun_that_fits_once_its_neighbor_has_ended_goes_on(small, tmp_path):

@@ -1,13 +1,17 @@
 """The order of background copies, backward passes and waits in a training on the CPU. No clock is read."""
 
 import contextlib
+import sys
 from unittest import mock
 
 import torch
+from emad import _library
 from emad._ema.write_check import CHECKED_STEPS
 from emad._push.background import Background
 
 STEPS = CHECKED_STEPS + 5
+
+_library.cpu_count = lambda: sys.maxsize  # As in conftest.py, which the ranks of a job may not import.
 
 
 @contextlib.contextmanager

@@ -99,10 +99,11 @@ class CallbackEMA(ModelEMA):
             way = f"`{command}` saves that EMA" if shortfall.step else "that EMA is only the initial weights"
             result = f"The model therefore keeps its own weights; {way}"
         elif shortfall.has_diverged:
-            result = "The model gets that EMA, because its own parameters hold NaN or infinity"
+            result = "The model gets that EMA, because its own weights hold NaN or infinity"
         else:
             result = "The model gets that EMA, because your guards have refused the later updates"
-        warn(f"'{self.name}': {shortfall.describe()}. {model or result}. {checkpoints}", DaemonWarning)
+        spoiled = f" The trained tensor '{shortfall.spoiled}' is not finite." * bool(shortfall.spoiled)
+        warn(f"'{self.name}': {shortfall.describe()}.{spoiled} {model or result}. {checkpoints}", DaemonWarning)
 
     def extras(self, is_saved: bool, with_values: bool = False) -> dict[str, Any]:
         """Returns what a checkpoint needs besides the main EMA: update counts, run ids and any additional EMA profiles.

@@ -39,6 +39,8 @@ from .._warn import ResumeWarning, UsageWarning, warn
 from .adapter import ModuleAverage
 from .warm_up import DECAY, TAU, Default, WarmUpCheck
 
+_TAU_MIN = 1e-9  # The shortest warm-up that the schedule accepts. The first update already has the full decay.
+
 
 class _Decay(float):
     """A float that is also callable, because `.decay` is a function of the update count in YOLO's class."""
@@ -55,7 +57,7 @@ class _Decay(float):
                 f"decay(n) is not available with schedule=: `emactl explain {shlex.quote(self._schedule)}` lists the "
                 "decays"
             )
-        return float(self) * (1 - math.exp(-updates / self._tau))
+        return float(self) * (1 - math.exp(-updates / self._tau)) if self._tau else float(self)
 
 
 def _warns_of_third(construct: Any) -> Any:
@@ -96,9 +98,10 @@ class ModelEMA(ModuleAverage):
     ``d * ema + (1 - d) * model``, with ``d = decay * (1 - exp(-n / tau))``. Integers keep their initial values.
     Ultralytics models are averaged in the same way as by Ultralytics' own class.
 
-    A refusal that waiting cannot cure, such as a name of another user, raises in the constructor or in the first
-    update. After that, ``update()`` and ``optimizer.step()`` raise only for mistakes in their arguments. If the daemon
-    fails there is one warning, and averaging resumes when it can. Reading the EMA raises an ``emad.Error`` meanwhile.
+    A refusal that waiting cannot cure, such as a name of another user, raises in the constructor or in a first
+    update within ten optimizer steps. After that, ``update()`` and ``optimizer.step()`` raise only for mistakes in
+    their arguments. If the daemon fails there is one warning, and averaging resumes when it can. Reading the EMA raises
+    an ``emad.Error`` meanwhile.
 
     Args:
         model: A module, or the list of this rank's pipeline stages.
@@ -108,7 +111,7 @@ class ModelEMA(ModuleAverage):
             together.
         decay: The largest decay.
         updates: How many updates there have been already.
-        tau: The length of the warm-up, in updates. The default suits runs of 20,000 updates or more.
+        tau: The length of the warm-up, in updates, or 0 for none. The default suits runs of 20,000 updates or more.
             If the default is much too long for the run, emad suggests a ``tau``: in a warning at ``save()`` or
             ``score()`` if ``decay`` is given, and otherwise in a log line at the end.
         optimizer: See below.
@@ -319,7 +322,7 @@ class ModelEMA(ModuleAverage):
         return setup
 
     def _schedule_of(self, module: torch.nn.Module, options: Options) -> Schedule:
-        own, yolo = options.own_schedule, f"yolo:decay={self._decay!r},tau={self.tau!r}"
+        own, yolo = options.own_schedule, f"yolo:decay={self._decay!r},tau={self.tau or _TAU_MIN!r}"
         if own is None:
             # Ultralytics 8.4 averages with lerp (form=fused). A stored run keeps its form, because a callback or
             # an earlier release may have chosen the other one.

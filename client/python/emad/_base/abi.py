@@ -542,6 +542,7 @@ PROTOTYPES = {
     "emad_version": (c_char_p, []),
     "emad_release": (c_char_p, []),
     "emad_free": (None, [c_void_p]),
+    "emad_cpu_count": (c_uint64, []),
     "emad_daemon_start": (c_int, [c_int]),
     "emad_daemon_leave": (c_int, [c_int]),
     "emad_daemon_directories": (c_int, [POINTER(c_void_p), POINTER(c_void_p)]),

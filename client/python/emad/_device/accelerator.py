@@ -41,6 +41,13 @@ def _has_streams(device: torch.device) -> bool:
         return False
 
 
+def is_in_use() -> bool:
+    """Returns whether this process has initialized an accelerator."""
+    other = torch.accelerator.current_accelerator() if _HAS_ACCELERATOR else None
+    modules = torch.cuda, other and getattr(torch, other.type, None)
+    return any(getattr(module, "is_initialized", bool)() for module in modules)
+
+
 def current_stream(device: torch.device) -> Any:
     return torch.cuda.current_stream(device) if device.type == "cuda" else torch.accelerator.current_stream(device)
 

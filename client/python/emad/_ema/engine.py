@@ -771,6 +771,7 @@ class Engine:
     @entry
     def before_step(self, optimizers: Sequence[Any] = ()) -> None:
         """Called before an optimizer changes the weights."""
+        self.pusher.optimizer_steps += 1
         if self.session.record.phase is not Phase.OPEN and not self.pusher.is_capturing():
             try:
                 self.resumer.before_step(optimizers)

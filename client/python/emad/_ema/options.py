@@ -34,7 +34,8 @@ class Options:
         optimizer: The optimizer, or a list of optimizers, that changes the weights. If given, an update returns at
             once: the weights are copied during the next forward and backward pass, and ``optimizer.step()`` waits for
             that copy. If anything else changes the weights, call ``fence()`` first. Without an optimizer, an update
-            blocks until the weights have been copied. ``set_optimizer()`` gives it later.
+            blocks until the weights have been copied, as it does if PyTorch's threads take all CPUs and no accelerator
+            is in use, because that is faster there. ``set_optimizer()`` gives it later.
         name: The name under which other processes read the EMA, and a restarted job resumes it. By default it is
             generated from the class, the host and the process id.
         client: An ``emad.Client`` to use.

@@ -1,7 +1,7 @@
 """Counts updates and sends the weights to the daemon.
 
-During a training step, only invalid arguments raise, and in the first update a refusal that waiting cannot cure. Any
-other failure produces a single warning.
+During a training step, only invalid arguments raise, and at the start of training a refusal that waiting cannot cure.
+Any other failure produces a single warning.
 """
 
 from __future__ import annotations
@@ -14,10 +14,11 @@ from typing import Any, TypeVar
 
 import torch
 
+from .. import _library
 from .._base.closing import close_with
 from .._base.restarts import without_waiting
 from .._connection import link_of
-from .._device.accelerator import is_recording
+from .._device.accelerator import is_in_use, is_recording
 from .._device.host_memory import HostMemory
 from .._device.push import DevicePusher, device_of
 from .._errors import ChangedError, Error, LimitError, ManifestError, is_permanent
@@ -40,6 +41,9 @@ from .write_check import WriteCheck
 # update(weight=n) advances the step counter by n if n is an integer below this limit. A larger n advances it by only
 # one, so that the 64-bit counter cannot overflow.
 _STEPS_MAX = 2.0**40
+
+# A job that has made more optimizer steps before its first update, as with SWA, has too much to lose by an exception.
+_EARLY_STEPS = 10
 
 T = TypeVar("T")
 
@@ -64,6 +68,7 @@ class Pusher:
         """Whether in_step() is running. Requests then fail at once if the daemon is known to hang."""
         self.calls = 0
         """The number of update() calls. Loads and failures do not change it, so it is the same on all ranks."""
+        self.optimizer_steps = 0
         self.due_step = 0
         """The step that the EMA should have reached, or 0 if it cannot be behind, as before the first update."""
         self._failed_call = -2
@@ -76,7 +81,7 @@ class Pusher:
         """The value of `update % every` at which the weights are copied."""
         # A ParameterSource holds weak references, so its tensors must not be kept alive between updates.
         self._may_keep = not isinstance(session.source, ParameterSource)
-        self._stopwatch = Stopwatch()
+        self._stopwatch, self._cpu_count = Stopwatch(), _library.cpu_count()
         self._device: DevicePusher | None = None
         self._close_device: Callable[[], object] = lambda: None
         self._accelerator: torch.device | None = None
@@ -202,7 +207,7 @@ class Pusher:
 
     def is_fatal(self, error: Exception) -> bool:
         """Whether an update raises this error: waiting cannot cure it, and stopping the job costs nothing yet."""
-        return self.calls == 0 and is_permanent(error)
+        return self.calls == 0 and self.optimizer_steps <= _EARLY_STEPS and is_permanent(error)
 
     @property
     def is_recovering(self) -> bool:
@@ -425,7 +430,10 @@ class Pusher:
             own = self._session.topology.further  # Each update writes to these, after the previous copy has ended.
             check.begin(self._session.name, {name: weight for name, weight in weights.items() if name not in own})
         if device is None:
-            trainer.push_taken(step, tensors, enclosure, self.is_asynchronous and check.has_passed)
+            may_wait = self.is_asynchronous and check.has_passed
+            seconds = trainer.push_taken(step, tensors, enclosure, may_wait and self._has_idle_cpu())
+            if may_wait:  # A background copy would have cost more, so this one is no reason for a warning.
+                self._stopwatch.discount(seconds)
             return
         # With may_wait, the copy may read the weights during the next forward and backward pass, so the GPU buffer can
         # be smaller. That is safe only if nothing but the optimizer changes the weights. Until WriteCheck has confirmed
@@ -433,6 +441,10 @@ class Pusher:
         device.push(step, tensors, enclosure, may_wait=self.is_asynchronous)
         if not check.has_passed:
             device.fence()
+
+    def _has_idle_cpu(self) -> bool:
+        """Whether a background copy can run without displacing one of PyTorch's threads, which the others wait for."""
+        return torch.get_num_threads() < self._cpu_count or is_in_use()
 
     def _checked_tensors(self, trainer: EngineTrainer, step: int) -> list[Any]:
         """Waits for the previous push, and returns the validated tensors for this one."""

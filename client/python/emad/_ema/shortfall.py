@@ -12,6 +12,7 @@ from .reader import Reader
 from .resume import held
 from .resume.runs import parameters_of
 from .session import Session
+from .source import boxes_in
 from .state import Header
 
 UPDATES_MIN = 10
@@ -28,9 +29,11 @@ class Shortfall(NamedTuple):
     missed: int
     """The number of updates that were due after `step`."""
     has_diverged: bool = False
-    """Whether any parameter of the model is NaN or infinite."""
+    """Whether NaN or infinity makes the model worth less than the EMA."""
     is_guarded: bool = False
     """Whether `loss_max` or `norm_jump` has refused the latest update."""
+    spoiled: str = ""
+    """The name of a tensor of the model that holds NaN or infinity, if there is one."""
 
     @property
     def has_stopped(self) -> bool:
@@ -82,11 +85,28 @@ def _of_rank(session: Session, pusher: Pusher, reader: Reader) -> Shortfall:
         shown = session.client.show(session.name)
         step, is_guarded = shown["step"] or 0, any(map(_is_guarded, shown["ranks"]))
     reached = max(updates, pusher.due_step)
-    missed = max(0, reached - step) // pusher.every.value
-    parameters = (box for boxes in parameters_of(session).values() for box in boxes)
+    missed = max(0, pusher.due_step - step) // pusher.every.value
     # The check may wait for a GPU, so make it only if it can matter.
-    may_matter = missed > 0 or session.topology.has_other_nodes
-    return Shortfall(step, reached, missed, may_matter and not all(map(is_finite, parameters)), is_guarded)
+    spoiled = _spoiled_in(session) if missed > 0 or session.topology.has_other_nodes else {}
+    # Statistics can be computed again, so trained parameters are worth more than an EMA of the run's first half.
+    has_diverged = not spoiled.keys().isdisjoint(parameters_of(session)) or (
+        2 * step >= reached and any(spoiled.values())
+    )
+    name = held.tensor_of(session, next(iter(spoiled))) if spoiled else ""
+    return Shortfall(step, reached, missed, has_diverged, is_guarded, name)
+
+
+def _spoiled_in(session: Session) -> dict[str, bool]:
+    """Returns the tensors that have ceased to be finite, and for each whether it would spoil the model's output.
+
+    Infinity is an ordinary value for a mask or a bound, but not for BatchNorm's running statistics.
+    """
+    return {
+        name: "running_" in name or bool(box.isnan().any())
+        for name, value in session.source.named().items()
+        for box in boxes_in({name: value})
+        if held.tensor_of(session, name) not in session.source.infinite and not is_finite(box)
+    }
 
 
 def _is_guarded(rank: Mapping[str, Any]) -> bool:
@@ -98,5 +118,7 @@ def _is_guarded(rank: Mapping[str, Any]) -> bool:
 
 def _worst(ranks: Sequence[Shortfall]) -> Shortfall:
     return max(ranks, key=lambda one: (one.missed, one))._replace(
-        has_diverged=any(one.has_diverged for one in ranks), is_guarded=any(one.is_guarded for one in ranks)
+        has_diverged=any(one.has_diverged for one in ranks),
+        is_guarded=any(one.is_guarded for one in ranks),
+        spoiled=max(one.spoiled for one in ranks),
     )

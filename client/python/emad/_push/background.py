@@ -64,6 +64,8 @@ class Background:
         self.in_flight = False
         """Whether a copy may still be reading the tensors, or its result has not been collected yet."""
         self.loan = Loan()
+        self.copy_seconds = 0.0
+        """How long the latest push has copied in the calling thread, without the wait for a staging buffer."""
         self._library, self._handle, self._lock = library, handle, lock
         self._reading = reading
         self._skips = skips
@@ -80,6 +82,7 @@ class Background:
         copied in the background. A model with many small tensors is still copied right away. That is faster than a
         background copy, after which each tensor's version counter must be checked for writes.
         """
+        self.copy_seconds = 0.0
         copies_in_background = may_wait and not self.are_small and not self._is_behind
         if copies_in_background:
             self.push_later(step, tensors)
@@ -103,7 +106,9 @@ class Background:
         if self._is_behind:
             self._library.emad_push_omit(self._handle, step)
         else:
+            began = time.monotonic()
             self._begin(lambda: int(self._library.emad_push_copy(self._handle, step, self._reading.pointers, -1)))
+            self.copy_seconds = time.monotonic() - began
 
     def _begin(self, begin: Callable[[], int]) -> None:
         self.loan.recall()

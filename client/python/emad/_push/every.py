@@ -259,9 +259,15 @@ class Stopwatch:
         self._work_seconds += time.thread_time() - self._began[1]
         self._seconds += time.monotonic() - self._began[0]
 
+    def discount(self, seconds: float) -> None:
+        """Leaves out a time in which this thread has worked."""
+        self._seconds -= seconds
+        self._work_seconds -= seconds
+
     def take_cost(self) -> Cost:
         """Returns the time that was measured since the last call."""
-        cost = Cost(max(0.0, self._seconds - self._work_seconds), 0.0, self._work_seconds)
+        work = max(0.0, self._work_seconds)
+        cost = Cost(max(0.0, self._seconds - work), 0.0, work)
         self._seconds = self._work_seconds = 0.0
         return cost
 

@@ -90,7 +90,7 @@ TITLES = {
     "publish": "Averages for inference engines", "requests": "Requests",
     "history": "The daemon's processor time after a long history", "network": "Network", "http": "HTTP",
 }  # fmt: skip
-IN_FULL = ("run", "host", "c")  # groups whose rows without a goal are on the page, too
+IN_FULL = ("steps", "run", "host", "c")  # groups whose rows without a goal are on the page, too
 RESULTS = ROOT / "tests" / "bench" / "RESULTS.md"
 MARKS = ("<!-- measured: begin -->\n", "<!-- measured: end -->\n")
 SECTION = re.compile(r"^\| \*\*(.+?)\*\* .*\n((?:\| [^*].*\n)*)", re.MULTILINE)  # a group's title on the page, and its rows

@@ -18,7 +18,7 @@ ROOT = Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(ROOT / "client" / "python"))
 
 import torch
-from rows_steps import SIZES, Training, freed_memory_kept, one_thread
+from rows_steps import SIZES, Training, freed_memory_kept, threads
 from stand import Daemon, Goal, Row, compared, rounds
 
 WARM_UP_STEPS, STEPS = 5, 6  # emad copies the first updates at once
@@ -61,7 +61,7 @@ def measure(quick: bool) -> list[Row]:
     warnings.filterwarnings("ignore", module="lightning")
     width, batch = (256, 64) if quick else SIZES[0]
     training, taken = Training(width, batch), {peer: [] for peer in (*GOALS, "emad")}
-    with Daemon() as daemon, freed_memory_kept(), one_thread():
+    with Daemon() as daemon, freed_memory_kept(), threads(1):
         for _ in rounds(1 if quick else 9, 120):
             taken["no EMA"].append(step_milliseconds(training, []))
             taken["EMAWeightAveraging"].append(step_milliseconds(training, [EMAWeightAveraging()]))

@@ -3,9 +3,13 @@ What an average adds to whole training steps: with one core training and the oth
 training.
 
 Models of the same weights are trained in turn: one without an EMA, one with PyTorch's foreach functions, and one with emad,
-which copies the weights behind the next forward and backward pass. What a step takes beside others depends on who gets a
-processor when; the note has what it takes of the processors' time, the daemon's included.
+which copies the weights behind the next forward and backward pass if a core is idle. What a step takes beside others
+depends on who gets a processor when; the note has what it takes of the processors' time, the daemon's included.
+
+Without an idle core, the floor is a step that only copies the weights and averages them into other memory.
 """
+
+from __future__ import annotations
 
 import contextlib
 import ctypes
@@ -15,11 +19,13 @@ from collections.abc import Callable, Iterator
 
 import emad.torch
 import torch
-from stand import Daemon, Goal, Row, compared, rounds
+from stand import Daemon, Goal, Row, compared, rounds, seconds_of
 
 LAYERS, STEPS = 24, 4
 SIZES = ((1024, 128), (1024, 512), (2048, 128))  # width, which makes 25 or 100 M parameters, and batch
-GOAL_ALL_CORES, GOAL_ONE_CORE, AIM_ONE_CORE = Goal(most=1.1), Goal(most=1.0), Goal(most=1.02)
+GOALS_ALL_CORES = Goal(most=1.06), Goal(most=1.06), Goal(most=1.1)  # for each size
+GOAL_ONE_CORE, AIM_ONE_CORE = Goal(most=1.0), Goal(most=1.02)
+FLOOR = "copy and triad"
 M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3  # of mallopt(3)
 
 
@@ -57,6 +63,36 @@ def foreach(training: Training) -> Callable[[], None]:
     return lambda: torch._foreach_lerp_(shadows, weights, 1e-3)
 
 
+def copy_and_triad(training: Training) -> Callable[[], None]:
+    """The least that an average in another process needs: a copy of the weights, and a new version beside the old."""
+    weights = [parameter.detach() for parameter in training.model.parameters()]
+    stage, *slots = (torch.cat([weight.flatten() for weight in weights]) for _ in range(3))
+    places = [part.view_as(weight) for part, weight in zip(stage.split([one.numel() for one in weights]), weights)]
+
+    def average() -> None:
+        torch._foreach_copy_(places, weights)
+        torch.lerp(slots[0], stage, 1e-3, out=slots[1])
+        slots.reverse()
+
+    return average
+
+
+PEERS = {"foreach": foreach, FLOOR: copy_and_triad, "no EMA": lambda _: lambda: None}
+
+
+def floor(width: int, round_count: int, step: Row) -> Row:
+    """`step` compares emad's step with one at the floor."""
+    training = Training(width, 1)
+    averages = copy_and_triad(training), foreach(training)
+    measured = [[1e3 * seconds_of(average) for average in averages] for _ in range(round_count + 1)]
+    ours, theirs = zip(*measured[1:])
+    count = sum(parameter.numel() for parameter in training.model.parameters())
+    title = f"the floor, a plain {FLOOR} of {count / 1e6:.0f} M parameters"
+    row = compared("steps", title, "ms", ours, "in place", theirs)
+    row.note = f"emad's step on all cores takes {step.ratio:.2f} times as long as a step at this floor"
+    return row
+
+
 def steps_measure(
     daemon: Daemon, training: Training, average: Callable[[], None], end: Callable[[], None]
 ) -> tuple[float, float]:
@@ -71,19 +107,19 @@ def steps_measure(
 
 
 @contextlib.contextmanager
-def one_thread() -> Iterator[None]:
+def threads(wanted: int) -> Iterator[None]:
     count = torch.get_num_threads()
-    torch.set_num_threads(1)
+    torch.set_num_threads(wanted)
     try:
         yield
     finally:
         torch.set_num_threads(count)
 
 
-def whole_steps(daemon: Daemon, width: int, batch: int, round_count: int, goals: dict[str, Goal]) -> list[Row]:
-    """A row for each of the peers that have a goal."""
+def whole_steps(daemon: Daemon, width: int, batch: int, round_count: int, goals: dict[str, Goal | None]) -> list[Row]:
+    """A row for each of the peers in `goals`."""
     averaged, trainings = Training(width, batch), {peer: Training(width, batch) for peer in goals}
-    updates = {peer: foreach(training) if peer == "foreach" else lambda: None for peer, training in trainings.items()}
+    updates = {peer: PEERS[peer](training) for peer, training in trainings.items()}
     with emad.torch.ModelEMA(averaged.model, optimizer=averaged.optimizer, client=daemon.client) as ema:
 
         def measure() -> dict[str, tuple[float, float]]:
@@ -109,10 +145,13 @@ def whole_steps(daemon: Daemon, width: int, batch: int, round_count: int, goals:
 def rows(quick: bool) -> list[Row]:
     sizes = ((256, 64),) if quick else SIZES
     with Daemon() as daemon, freed_memory_kept():
-        with one_thread():
+        with threads(1):
             found = whole_steps(
                 daemon, *sizes[0], 2 if quick else 11, {"foreach": GOAL_ONE_CORE, "no EMA": AIM_ONE_CORE}
             )
-        return found + [
-            row for size in sizes for row in whole_steps(daemon, *size, 2 if quick else 5, {"foreach": GOAL_ALL_CORES})
-        ]
+        round_count = 2 if quick else 11
+        found += whole_steps(daemon, *sizes[0], round_count, {"foreach": GOALS_ALL_CORES[0], FLOOR: None})
+        found.append(floor(sizes[0][0], round_count, found[-1]))
+        for size, goal in zip(sizes[1:], GOALS_ALL_CORES[1:]):
+            found += whole_steps(daemon, *size, round_count, {"foreach": goal})
+        return found

@@ -2,10 +2,10 @@
 What an average costs the trainer: the time for which it is blocked.
 
 Asynchronous: the time inside ModelEMA.update(), and that of the fence before the optimizer's step, with matrix
-products between them in place of a forward and backward pass, on all of PyTorch's threads. They last SPAN times as
-long as a synchronous copy, which is little: on processors such models take seconds for a step. Two steps follow each
-other as in a training, so that the daemon averages beside them. How much slower the products are for it, where there
-is no processor left for the copy and the daemon, is a row of its own.
+products between them in place of a forward and backward pass. They leave one CPU idle, because update() would
+otherwise copy at once. They last SPAN times as long as a synchronous copy, which is little: on processors such models
+take seconds for a step. Two steps follow each other as in a training, so that the daemon averages beside them. How much
+slower the products are for it is a row of its own.
 
 The peers are the loop of the YOLO class, and PyTorch's foreach functions in the fastest form there is, on the same
 weights in the same round, after the daemon has finished.
@@ -19,6 +19,7 @@ from typing import List, Tuple
 import torch
 
 import emad.torch
+from rows_steps import threads
 from stand import Daemon, Goal, Row, compared, convolutional, rounds, seconds_of, transformer
 
 SPAN = 8
@@ -132,8 +133,9 @@ def asynchronous(subject: Subject, daemon: Daemon, round_count: int, span: float
             ema.flush(60)
             yolo += STEPS * [1e3 * seconds_of(lambda: subject.yolo.update(subject.model, 0.999))]
             foreach += STEPS * [1e3 * subject.foreach.seconds(0.999)]
-            alone += STEPS * [subject.products.rate(span)]
-            steps += [step_measure(subject, ema, span) for _ in range(STEPS)]
+            with threads(max(1, torch.get_num_threads() - 1)):
+                alone += STEPS * [subject.products.rate(span)]
+                steps += [step_measure(subject, ema, span) for _ in range(STEPS)]
         ema.flush(60)
     daemon.client.remove("asynchronous")
     daemon.wait_quiet()

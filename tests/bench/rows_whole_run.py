@@ -20,6 +20,7 @@ import sys
 import tempfile
 import time
 import warnings
+from collections.abc import Iterator
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -68,11 +69,18 @@ def train(kind: str, directory: Path, epochs: int, quick: bool) -> None:
         def configure_optimizers(self) -> torch.optim.Optimizer:
             return torch.optim.SGD(self.parameters(), 1e-3)
 
+    @contextlib.contextmanager
+    def saving() -> Iterator[None]:
+        begin("saving checkpoints")
+        yield
+        begin("exit" if trainer.current_epoch >= epochs - 1 else "after validations")
+
     class Trainer(pl.Trainer):
-        def save_checkpoint(self, *arguments: object, **options: object) -> None:
-            begin("saving checkpoints")
-            super().save_checkpoint(*arguments, **options)
-            begin("exit" if self.current_epoch >= epochs - 1 else "after validations")
+        save_checkpoint = saving()(pl.Trainer.save_checkpoint)
+
+    class Files(pl.plugins.TorchCheckpointIO):
+        # ModelCheckpoint deletes the previous checkpoint after save_checkpoint() has returned.
+        remove_checkpoint = saving()(pl.plugins.TorchCheckpointIO.remove_checkpoint)
 
     logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
     warnings.simplefilter("ignore")
@@ -87,7 +95,7 @@ def train(kind: str, directory: Path, epochs: int, quick: bool) -> None:
     trainer = Trainer(
         accelerator="cpu", max_epochs=epochs, default_root_dir=directory, num_sanity_val_steps=0,
         callbacks=[callback, pl.callbacks.ModelCheckpoint(directory / "checkpoints")],
-        enable_progress_bar=False, enable_model_summary=False,
+        enable_progress_bar=False, enable_model_summary=False, plugins=[Files()],
     )  # fmt: skip
     data = (torch.utils.data.DataLoader([training.given] * count, batch_size=None) for count in (STEPS, 1))
     with freed_memory_kept():

@@ -119,25 +119,66 @@ struct limit {
 	enum retention_verdict by_bytes, by_age;
 };
 
+static int place_compare(const void *a, const void *b)
+{
+	const struct retained *left = a, *right = b;
+
+	return (left->place > right->place) - (left->place < right->place);
+}
+
+static int owner_compare(const void *a, const void *b)
+{
+	const struct retained *left = a, *right = b;
+
+	return left->owner == right->owner ? place_compare(a, b) : left->owner < right->owner ? -1 : 1;
+}
+
+static int owner_bytes_compare(const void *a, const void *b)
+{
+	const struct retained *left = a, *right = b;
+
+	return left->owner_bytes == right->owner_bytes ? place_compare(a, b) : left->owner_bytes > right->owner_bytes ? -1 : 1;
+}
+
+/* Sorts runs into the order that results from taking, again and again, the next run of the owner who has most. */
+static void sort_by_turn(struct retained *runs, size_t count)
+{
+	qsort(runs, count, sizeof *runs, owner_compare);
+	for (size_t i = count; i-- > 0;) {
+		const bool has_later = i + 1 < count && runs[i + 1].owner == runs[i].owner;
+
+		runs[i].owner_bytes = has_later ? runs[i + 1].owner_bytes : 0;
+		runs[i].owner_bytes += runs[i].verdict == RETENTION_STAYS ? runs[i].bytes : 0;
+	}
+	qsort(runs, count, sizeof *runs, owner_bytes_compare);
+}
+
 static void limit_apply(struct retained *runs, size_t count, struct limit limit, uint64_t wall_us)
 {
 	const uint64_t oldest_us = limit.age_ms == 0 || limit.age_ms > wall_us / 1000 ? 0 : wall_us - limit.age_ms * 1000;
 	uint64_t bytes = 0;
-	size_t left = 0;
+	size_t last = 0;
 
 	for (size_t i = 0; i < count; i++) {
 		if (runs[i].verdict == RETENTION_STAYS && runs[i].changed_us < oldest_us)
 			runs[i].verdict = limit.by_age;
 		bytes += runs[i].verdict == RETENTION_STAYS ? runs[i].bytes : 0;
-		left += runs[i].verdict == RETENTION_STAYS;
+		last = runs[i].verdict == RETENTION_STAYS ? i : last;
+		runs[i].place = i;
 	}
-	for (size_t i = 0; limit.bytes_max > 0 && bytes > limit.bytes_max && left > 1; i++) {
-		if (runs[i].verdict != RETENTION_STAYS)
+	if (limit.bytes_max == 0 || bytes <= limit.bytes_max)
+		return;
+	sort_by_turn(runs, count);
+	for (struct retained *run = runs; run < runs + count && bytes > limit.bytes_max; run++) {
+		const bool is_spared = run->place == last && run->bytes > limit.bytes_max;
+		const bool is_newest_ended = run->place == last && limit.by_bytes == RETENTION_ENDED_MAX;
+
+		if (run->verdict != RETENTION_STAYS || (is_newest_ended && !is_spared))
 			continue;
-		runs[i].verdict = limit.by_bytes;
-		bytes -= runs[i].bytes;
-		left--;
+		run->verdict = is_spared ? RETENTION_STAYS : limit.by_bytes;
+		bytes -= run->bytes;
 	}
+	qsort(runs, count, sizeof *runs, place_compare);
 }
 
 void retention_decide(struct retained *items, size_t count, const struct retention_limits *limits)

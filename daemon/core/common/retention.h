@@ -48,6 +48,7 @@ enum retention_verdict {
 struct retained {
 	const void *key; /* the caller's */
 	enum retention_class class;
+	uintptr_t owner;        /* of a run: any number that is equal for the runs of one user */
 	uint64_t bytes;         /* of a run: that deleting it would free */
 	uint64_t updates;       /* of a run */
 	uint64_t changed_us;    /* of a run: when it was last updated, or archived */
@@ -58,6 +59,10 @@ struct retained {
 
 	enum retention_verdict verdict;
 	bool marks_next; /* the next checkpoint is marked first: without this one nobody could tell that it is a milestone */
+
+	/* For retention_decide itself. */
+	size_t place;         /* of a run, in the order in which those of one owner go */
+	uint64_t owner_bytes; /* what its owner still has under a limit when this run is the next of theirs */
 };
 
 /* 0 is no limit. */
@@ -72,8 +77,9 @@ struct retention_limits {
 /*
  * Sorts the items, runs and scored versions into the order in which they would go and the rest oldest first, and sets each verdict.
  *
- *     runs             Archived ones with fewer updates go first, and otherwise older ones. A limit of bytes never takes the last run
- *                      that it counts.
+ *     runs             Archived ones with fewer updates go first, and otherwise older ones. A limit of bytes takes the next run of
+ *                      the owner who has most under it. The last run that it counts stays under ended-max, and also if it exceeds
+ *                      the limit by itself; in that case other owners do not pay for it.
  *     checkpoints      They must be of one run. The newest stay, and the first at or after each multiple of checkpoint_keep_steps.
  *     snapshot= files  They must be of one profile. The interval doubles until few enough of its multiples are left. The oldest and
  *                      the newest stay; if only one may, the newest.

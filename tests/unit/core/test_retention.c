@@ -5,6 +5,7 @@
 #include "tests/run_suite.h"
 
 #include <check.h>
+#include <stdlib.h>
 #include <string.h>
 
 enum { STEPS_MAX = 24 };
@@ -233,6 +234,60 @@ START_TEST(scored_versions_stay_by_their_worth)
 }
 END_TEST
 
+/* Takes the next run of the owner who has most, one at a time. The runs are in the order in which they would go. */
+static void by_hand(const struct retained *runs, size_t count, uint64_t bytes_max, bool keeps_last, bool *ret_goes)
+{
+	bool is_counted[STEPS_MAX];
+
+	memset(is_counted, true, sizeof is_counted);
+	for (;;) {
+		uint64_t held[3] = { 0 }, sum = 0;
+		size_t next = count;
+
+		for (size_t i = 0; i < count; i++) {
+			held[runs[i].owner] += is_counted[i] ? runs[i].bytes : 0;
+			sum += is_counted[i] ? runs[i].bytes : 0;
+		}
+		if (sum <= bytes_max)
+			return;
+		for (size_t i = 0; i < count; i++) {
+			const bool is_exempt = keeps_last && i + 1 == count && runs[i].bytes <= bytes_max;
+
+			if (is_counted[i] && !is_exempt && (next == count || held[runs[i].owner] > held[runs[next].owner]))
+				next = i;
+		}
+		is_counted[next] = false;
+		ret_goes[next] = next + 1 < count || runs[next].bytes <= bytes_max;
+	}
+}
+
+START_TEST(a_limit_takes_from_the_owner_who_has_most)
+{
+	unsigned seed = 1;
+
+	for (int round = 0; round < 5000; round++) {
+		const size_t count = 1 + (size_t)rand_r(&seed) % STEPS_MAX;
+		const uint64_t bytes_max = 1 + (uint64_t)rand_r(&seed) % 40;
+		const bool is_ended = round % 2;
+		struct retained runs[STEPS_MAX];
+		bool goes[STEPS_MAX] = { false };
+
+		for (size_t i = 0; i < count; i++)
+			runs[i] = (struct retained){
+				.class = is_ended ? RETAINED_PROTECTED : RETAINED_ARCHIVED,
+				.owner = (uintptr_t)(rand_r(&seed) % (1 + round % 3)),
+				.bytes = 1 + (uint64_t)rand_r(&seed) % 9,
+				.changed_us = i,
+			};
+		by_hand(runs, count, bytes_max, is_ended, goes);
+		retention_decide(runs, count,
+		                 &(struct retention_limits){ .unnamed_bytes_max = bytes_max, .ended_bytes_max = is_ended ? bytes_max : 0 });
+		for (size_t i = 0; i < count; i++)
+			ck_assert_msg(runs[i].changed_us == i && goes[i] == (runs[i].verdict != RETENTION_STAYS), "round %d, run %zu", round, i);
+	}
+}
+END_TEST
+
 int main(void)
 {
 	TCase *tcase = tcase_create("retention");
@@ -243,6 +298,7 @@ int main(void)
 	tcase_add_test(tcase, what_is_too_much_goes_evenly);
 	tcase_add_test(tcase, there_may_be_no_file_at_all);
 	tcase_add_test(tcase, interim_checkpoints_displace_no_others);
+	tcase_add_test(tcase, a_limit_takes_from_the_owner_who_has_most);
 	tcase_add_test(tcase, scored_versions_stay_by_their_worth);
 	tcase_add_test(tcase, whatever_is_kept_spans_the_training);
 	return run_suite(suite_of(tcase));

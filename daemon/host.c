@@ -11,6 +11,7 @@
 #include "daemon/io/network/transport.h"
 #include "daemon/io/process.h"
 #include "daemon/io/store/files.h"
+#include "daemon/io/store/room.h"
 #include "daemon/io/workers.h"
 #include "daemon/time_now.h"
 
@@ -112,6 +113,14 @@ static bool process_facts_read(void *context, struct process_facts *ret_facts)
 	return process_read(ret_facts);
 }
 
+static void disk_facts_read(void *context, struct disk_facts *facts)
+{
+	const struct daemon *daemon = context;
+
+	if (daemon->facts.state_dir && !daemon->facts.has_file_server)
+		files_room_read(daemon->facts.state_dir, facts);
+}
+
 struct host host_table(struct daemon *daemon)
 {
 	return (struct host){
@@ -131,5 +140,6 @@ struct host host_table(struct daemon *daemon)
 		.random = number_random,
 		.event = event_tell,
 		.process_read = process_facts_read,
+		.disk_read = disk_facts_read,
 	};
 }

@@ -85,6 +85,12 @@ struct process_facts {
 	uint64_t thread_count;
 };
 
+/* The file system of the state directory. */
+struct disk_facts {
+	uint64_t size_bytes; /* 0: nothing is known */
+	uint64_t free_bytes;
+};
+
 /* What the daemon says about itself. Borrowed for the service's life. */
 struct service_facts {
 	const char *agent; /* "emad " and its version */
@@ -139,4 +145,6 @@ struct host {
 	void (*event)(void *context, const struct event *event);
 	/* False: the facts are not known. */
 	bool (*process_read)(void *context, struct process_facts *ret_facts);
+	/* Measures the state directory's file system, if that cannot block. Otherwise it leaves `facts` alone. May be NULL. */
+	void (*disk_read)(void *context, struct disk_facts *facts);
 };

@@ -97,6 +97,23 @@ groups:
           summary: "models fill {{ $value | humanizePercentage }} of what emad at {{ $labels.instance }} may take"
           description: "New models will be refused: `emactl remove` what is done, or raise memory-max=."
 
+      - alert: EmadDiskNearlyFull
+        expr: emad_disk_free_bytes / emad_disk_size_bytes < 0.1
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "only {{ $value | humanizePercentage }} of the disk of emad at {{ $labels.instance }} is free"
+          description: "Checkpoints will be skipped. `emactl status` shows who has most: `emactl remove` runs, or set disk-max-per-user=."
+
+      - alert: EmadUpdatesLost
+        expr: increase(emad_model_lost_total[15m]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "updates of {{ $labels.model }} have not reached its EMA"
+          description: "Its trainer has lost or skipped them, because the daemon was away or too slow. The job's log says why."
+
       - alert: EmadRequestsFailing
         expr: rate(emad_requests_failed_total[5m]) / rate(emad_requests_total[5m]) > 0.1
         for: 10m

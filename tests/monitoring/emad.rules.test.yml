@@ -83,6 +83,43 @@ tests:
               summary: "checkpoints of m cannot be written"
               description: "3 failures in a row. `emactl show m` names the error; is the disk full?"
 
+  # A disk that is full only while one file is written is not worth an alert, and neither is an old loss.
+  - interval: 1m
+    input_series:
+      - series: 'emad_disk_free_bytes{instance="filling"}'
+        values: '50x10 5x30'
+      - series: 'emad_disk_size_bytes{instance="filling"}'
+        values: '100x41'
+      - series: 'emad_disk_free_bytes{instance="writing"}'
+        values: '50x20 5x5 50x14'
+      - series: 'emad_disk_size_bytes{instance="writing"}'
+        values: '100x41'
+      - series: 'emad_model_lost_total{model="losing"}'
+        values: '0x20 3x20'
+      - series: 'emad_model_lost_total{model="resumed"}'
+        values: '7x41'
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: EmadDiskNearlyFull
+      - eval_time: 25m
+        alertname: EmadDiskNearlyFull
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: filling}
+            exp_annotations:
+              summary: "only 5% of the disk of emad at filling is free"
+              description: "Checkpoints will be skipped. `emactl status` shows who has most: `emactl remove` runs, or set disk-max-per-user=."
+      - eval_time: 15m
+        alertname: EmadUpdatesLost
+      - eval_time: 25m
+        alertname: EmadUpdatesLost
+        exp_alerts:
+          - exp_labels: {severity: warning, model: losing}
+            exp_annotations:
+              summary: "updates of losing have not reached its EMA"
+              description: "Its trainer has lost or skipped them, because the daemon was away or too slow. The job's log says why."
+      - eval_time: 40m
+        alertname: EmadUpdatesLost
+
   # An old checkpoint is right as long as nothing has moved since.
   - interval: 1m
     input_series:

@@ -106,6 +106,7 @@ static const struct field USER_FACTS[] = {
 	{"UID", "uid", FIELD_INTEGER, TABLE_PLAIN},
 	{"MODELS", "models", FIELD_INTEGER, TABLE_PLAIN},
 	{"MEMORY", "memory_bytes", FIELD_BYTES, TABLE_PLAIN},
+	{"DISK", "disk_bytes", FIELD_BYTES, TABLE_PLAIN},
 	{"TOKEN", "owner_token", FIELD_TEXT, TABLE_PLAIN},
 };
 
@@ -211,17 +212,27 @@ static int status_print(const struct emactl *emactl, json_t *answer)
 
 static int status_run(struct emactl *emactl)
 {
-	json_t *answer, *list;
+	enum { STARTING_MS = 10000 };
+	json_t *answer, *list = NULL;
+	bool is_starting;
 	int status;
 
 	status = ask_json(emactl, emad_status_json, &answer);
 	if (status)
 		return status;
-	/* The daemon's status counts only the models in memory. */
-	if (!emactl->is_json && ask_json(emactl, emad_list_json, &list) == 0) {
-		json_object_set(answer, "listed", json_object_get(list, "models"));
-		json_decref(list);
+	/* A daemon that has just started knows the sizes of the stored runs only once it has listed them. */
+	is_starting = json_integer_value(json_object_get(answer, "uptime_ms")) < STARTING_MS &&
+		      json_is_object(json_object_get(answer, "checkpoint"));
+	if ((is_starting || !emactl->is_json) && ask_json(emactl, emad_list_json, &list) == 0 && is_starting) {
+		json_decref(answer);
+		status = ask_json(emactl, emad_status_json, &answer);
 	}
+	/* The daemon's status counts only the models in memory. */
+	if (!status && list && !emactl->is_json)
+		json_object_set(answer, "listed", json_object_get(list, "models"));
+	json_decref(list);
+	if (status)
+		return status;
 	if (!daemon_url_named(emactl->url))
 		json_object_set_new(answer, "daemons", user_daemons_json(emactl));
 	status = status_print(emactl, answer);
@@ -242,7 +253,8 @@ const struct command COMMAND_STATUS = {
 		"segments_dir, http_listen, workers, kernel, connections, waiting, models (in memory), memory_bytes,\n"
 		"work_bytes (how far allocations and disk jobs under way are), stores_infinite_buffers,\n"
 		"memory_bytes_max, counters; users, whose models these are: uid (null: none), owner_token (a token that\n"
-		"maps to no user), models, memory_bytes (what their registrations have allocated); left_on_disk, models\n"
+		"maps to no user), models, memory_bytes (what their registrations have allocated), disk_bytes (what their\n"
+		"runs take in the state directory); left_on_disk, models\n"
 		"that could not be loaded from disk: model, error; state_dir_error, why the models on disk cannot be\n"
 		"listed (null: they can); state_dir_volatile, tmpfs or container if the state directory is deleted with\n"
 		"that, else null; former_state_dir, which has runs from before state-dir= was changed, or null;\n"

@@ -129,6 +129,7 @@ void catalog_finish(struct service *service)
 {
 	LIST_EACH (entry, &service->catalog->entries, link)
 		entry_free(entry);
+	disk_accounts_finish(&service->catalog->accounts);
 }
 
 /* ---- what is under a name ---------------------------------------------------------------------------------------- */
@@ -305,12 +306,43 @@ void catalog_note_holder(struct service *service, const char *name, const struct
 	entry_outdate(entry);
 }
 
+static bool has_manifest(const struct stored_directory *directory)
+{
+	return directory->kind == STORED_CHECKPOINTS && directory->state == STORED_KNOWN;
+}
+
+/* Only manifests name an owner. Other directories are of the owner of their run, or else of their name. */
+static const struct owner *directory_owner(const struct service *service, const struct catalog_entry *entry,
+					   const struct stored_directory *directory)
+{
+	static const struct owner unknown = {.uid = OWNER_UNKNOWN};
+	const struct inventory *inventory = &entry->inventory;
+	const struct stored_directory *current;
+	const struct model *model;
+
+	if (has_manifest(directory))
+		return &directory->summary.owner;
+	for (size_t i = inventory_seek(inventory, directory->model, directory->summary.run.id); i < inventory->count; i++) {
+		const struct stored_directory *at = inventory->items[i];
+
+		if (at->summary.run.id != directory->summary.run.id)
+			break;
+		if (has_manifest(at))
+			return &at->summary.owner;
+	}
+	model = service_find(service, entry->name, strlen(entry->name));
+	if (model)
+		return &model->facts.owner;
+	current = inventory_in_place(inventory, entry->name);
+	return current && has_manifest(current) ? &current->summary.owner : &unknown;
+}
+
 /* False: out of memory. */
 static bool directory_take(struct service *service, const struct instant *now, struct stored_directory *directory,
                            bool is_inspection)
 {
 	struct catalog_entry *entry = entry_get(service, directory->model);
-	const struct stored_directory *before;
+	struct stored_directory *before, *taken;
 	size_t index;
 
 	if (!entry)
@@ -318,13 +350,15 @@ static bool directory_take(struct service *service, const struct instant *now, s
 	index = inventory_find(&entry->inventory, directory);
 	before = index == SIZE_MAX ? NULL : entry->inventory.items[index];
 	entry_outdate(entry);
+	if (directory->state == STORED_LISTED && is_inspection)
+		return true;
+	if (before)
+		disk_accounts_refund(before);
 	if (directory->state == STORED_GONE) {
 		if (before)
 			inventory_remove(&entry->inventory, index);
 		return true;
 	}
-	if (directory->state == STORED_LISTED && is_inspection)
-		return true;
 	/* A read error may pass. Without a second look it would hide a run until the next scan. */
 	if (directory->state == STORED_LISTED || (directory->state == STORED_UNREADABLE && !is_inspection))
 		inspection_want(service->catalog, now, entry);
@@ -332,14 +366,18 @@ static bool directory_take(struct service *service, const struct instant *now, s
 		cleanup_schedule(service, now);
 	directory->is_dropped = before && before->is_dropped && is_inspection;
 	directory->is_given_up = directory->is_dropped && before->is_given_up;
-	return inventory_put(&entry->inventory, directory) != NULL;
+	taken = inventory_put(&entry->inventory, directory);
+	return taken && disk_accounts_charge(&service->catalog->accounts, taken, directory_owner(service, entry, taken));
 }
 
 void catalog_update(struct service *service, const struct instant *now, struct inventory *directories,
                     bool is_inspection, bool is_complete)
 {
-	for (size_t i = 0; i < directories->count; i++)
-		is_complete = directory_take(service, now, directories->items[i], is_inspection) && is_complete;
+	/* Checkpoints come first, because they say whose the snapshots are. */
+	for (enum stored_kind kind = 0; kind < STORED_KIND_COUNT; kind++)
+		for (size_t i = 0; i < directories->count; i++)
+			if (directories->items[i]->kind == kind)
+				is_complete &= directory_take(service, now, directories->items[i], is_inspection);
 	if (!is_complete)
 		service->catalog->scan_ms = now->monotonic_ms + INSPECT_DELAY_MS;
 }

@@ -10,6 +10,7 @@
 #pragma once
 
 #include "daemon/core/catalog/claim_holder.h"
+#include "daemon/core/catalog/disk_accounts.h"
 #include "daemon/core/catalog/load_note.h"
 #include "daemon/core/catalog/run_list.h"
 #include "daemon/core/common/list.h"
@@ -36,6 +37,7 @@ struct catalog {
 	LIST_HEAD(, catalog_entry) entries; /* owned; newest first */
 	LIST_HEAD(, catalog_entry) buckets[CATALOG_BUCKET_COUNT];
 	LIST_HEAD(, catalog_entry) queue; /* to be inspected */
+	struct disk_accounts accounts;    /* owned */
 	bool has_scanned;            /* the start is over; never without a state directory */
 	uint32_t inspecting_count;
 	uint64_t inspect_ms;  /* when the queue is begun; 0: it has been */

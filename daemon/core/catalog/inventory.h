@@ -27,6 +27,7 @@
 #include "proto/format/generation.h"
 #include "proto/wire/limits.h"
 
+struct disk_account;
 struct generation;
 struct seen_digest;
 
@@ -106,6 +107,7 @@ struct stored_directory {
 	bool is_given_up;    /* in the catalog: it was dropped for lack of room, so only a best score keeps it */
 	bool is_undeletable; /* in the catalog: deleting it has failed, and is not tried again before the next scan */
 	bool is_copy;        /* its manifest names another model, so a person has copied or renamed it: no limit deletes it */
+	struct disk_account *account; /* in the catalog: whose bytes these are (disk_accounts.h); NULL: nobody's yet */
 	/* Of snapshot= files: only `run` (its id is 0 if an earlier release wrote them), the newest `step`, and one profile. */
 	struct run_summary summary;
 

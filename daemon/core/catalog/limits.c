@@ -7,9 +7,11 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "daemon/core/catalog/catalog.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/model/owner.h"
 #include "daemon/core/state/service_state.h"
+#include "proto/util/quantity.h"
 
 uint64_t service_memory_bytes(const struct service *service)
 {
@@ -112,19 +114,30 @@ static int owner_models_check(const struct service *service, const struct model 
 	                  count, owner, most);
 }
 
-static int memory_check(const struct service *service, const struct model *model, uint64_t used, struct reason *reason)
+void limits_name_other_users(const struct usage *usage, uint64_t lacking_bytes, struct reason *reason)
 {
-	const uint64_t most = service->settings.memory_bytes_max, needed = model_bytes(model);
+	const uint64_t bytes = usage->memory_bytes - usage->owner_memory_bytes;
+	const struct reason cause = *reason;
+
+	if (lacking_bytes > 0 && bytes >= lacking_bytes)
+		reason_set(reason, 0, "%s. Other users hold %s; to train with a daemon of your own, set EMAD_SOCKET=node://0",
+		           cause.text, quantity_size(bytes).text);
+}
+
+static int memory_check(const struct service *service, const struct model *model, const struct usage *usage, struct reason *reason)
+{
+	const uint64_t most = service->settings.memory_bytes_max, needed = model_bytes(model), used = usage->memory_bytes;
 
 	if (fits(needed, used, most))
 		return 0;
-	return reason_set(reason, STATUS_EMEMORY,
-	                  "model '%s' needs %" PRIu64 " bytes of host memory%s, but only %" PRIu64 " "
-	                  "of %" PRIu64 " (memory-max) are left. Delete a model that you no longer need with 'emactl "
-	                  "remove MODEL', or raise memory-max",
-	                  model->name, needed,
-	                  model->profile_change.geometry ? " while its previous EMA is still loaded" : "",
-	                  most > used ? most - used : 0, most);
+	reason_set(reason, 0,
+	           "model '%s' needs %" PRIu64 " bytes of host memory%s, but only %" PRIu64 " "
+	           "of %" PRIu64 " (memory-max) are left. Delete a model that you no longer need with 'emactl "
+	           "remove MODEL', or raise memory-max",
+	           model->name, needed, model->profile_change.geometry ? " while its previous EMA is still loaded" : "",
+	           most > used ? most - used : 0, most);
+	limits_name_other_users(usage, needed + used - most, reason);
+	return STATUS_EMEMORY;
 }
 
 static int owner_memory_check(const struct service *service, const struct model *model, uint64_t used, struct reason *reason)
@@ -175,7 +188,7 @@ int limits_check(const struct service *service, const struct model *applicant, c
 	if (!code && is_new && has_quota)
 		code = owner_models_check(service, applicant, usage->owner_model_count, reason);
 	if (!code)
-		code = memory_check(service, applicant, usage->memory_bytes, reason);
+		code = memory_check(service, applicant, usage, reason);
 	if (!code)
 		code = segments_check(service, applicant, usage->segment_count, reason);
 	if (!code && has_quota)
@@ -267,14 +280,19 @@ struct owner_sum *owner_sums(const struct service *service, uint32_t *ret_count)
 	*ret_count = 0;
 	LIST_EACH (model, &service->models, link)
 		count += 2;
-	sums = count > 0 ? calloc(count, sizeof *sums) : NULL;
+	LIST_EACH (account, &service->catalog->accounts, link)
+		count++;
+	sums = calloc(count + 1, sizeof *sums);
 	if (!sums)
 		return NULL;
 	count = 0;
 	LIST_EACH (model, &service->models, link) {
-		sums[count++] = (struct owner_sum){ model->facts.owner, model_is_listed(model), 0 };
-		sums[count++] = (struct owner_sum){ *owner_of_memory(model), 0, model_bytes_held(model) };
+		sums[count++] = (struct owner_sum){ model->facts.owner, model_is_listed(model), 0, 0 };
+		sums[count++] = (struct owner_sum){ *owner_of_memory(model), 0, model_bytes_held(model), 0 };
 	}
+	LIST_EACH (account, &service->catalog->accounts, link)
+		if (account->bytes > 0)
+			sums[count++] = (struct owner_sum){ account->owner, 0, 0, account->bytes };
 	qsort(sums, count, sizeof *sums, sum_compare);
 	for (uint32_t i = 0; i < count; i++) {
 		if (used == 0 || !owner_equal(&sums[used - 1].owner, &sums[i].owner)) {
@@ -283,6 +301,7 @@ struct owner_sum *owner_sums(const struct service *service, uint32_t *ret_count)
 		}
 		sums[used - 1].model_count += sums[i].model_count;
 		sums[used - 1].memory_bytes += sums[i].memory_bytes;
+		sums[used - 1].disk_bytes += sums[i].disk_bytes;
 	}
 	*ret_count = used;
 	return sums;

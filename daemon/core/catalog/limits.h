@@ -37,6 +37,9 @@ int limits_check(const struct service *service, const struct model *applicant, c
 /* Whether a model that has asked for more memory still fits, with no other model evicted. STATUS_ELIMIT, STATUS_EMEMORY. */
 int limits_check_growth(const struct service *service, const struct model *model, struct reason *reason);
 
+/* Adds a way out to the reason of a refusal, if the models of other users hold as much memory as is lacking. */
+void limits_name_other_users(const struct usage *usage, uint64_t lacking_bytes, struct reason *reason);
+
 /* Logs each limit that is exceeded, as it can be after a restart or a reload. The models stay. */
 void limits_warn(const struct service *service);
 
@@ -48,10 +51,8 @@ struct owner_sum {
 	struct owner owner;
 	uint64_t model_count;
 	uint64_t memory_bytes; /* that the owner's registrations have made */
+	uint64_t disk_bytes;
 };
 
-/*
- * The owners of all models, in ascending order, to be freed with free(); NULL without memory, and where there are no
- * models.
- */
+/* The owners of all models and stored runs, in ascending order, to be freed with free(). NULL: out of memory. */
 struct owner_sum *owner_sums(const struct service *service, uint32_t *ret_count);

@@ -5,6 +5,7 @@
 
 enum room_refusal {
 	ROOM_NOT_REFUSED,
-	ROOM_RESERVED, /* it would not have left the reserve free */
-	ROOM_FULL,     /* it would not have fitted */
+	ROOM_RESERVED,   /* it would not have left the reserve free */
+	ROOM_FULL,       /* it would not have fitted */
+	ROOM_OVER_LIMIT, /* it would have exceeded disk-max-per-user */
 };

@@ -58,6 +58,10 @@ const struct config_key config_keys[] = {
 	  "Maximum shared memory of all models of one user. A percentage is of memory-max. 0: no limit. It applies "
 	  "to every user. Each token without user= in token-file= counts as a user of its own. All remote clients "
 	  "without a token count as one user." },
+	{ "limits", "disk-max-per-user", CONFIG_BYTES, AT(settings.owner_disk_bytes_max), "0", 0, 1024 * TEBI, NULL, true,
+	  "Maximum disk space of all runs of one user, counted as for memory-max-per-user. A run counts for its owner. "
+	  "To that user's writes this is a disk of that size without a reserve: a run deletes its own spare files, and "
+	  "a write that still does not fit is skipped with a warning. No run is deleted for it. 0: no limit." },
 	{ "limits", "models-max", CONFIG_COUNT, AT(settings.model_count_max), "4096", 1, 65536, NULL, true,
 	  "Maximum number of models." },
 	{ "limits", "models-max-per-user", CONFIG_COUNT, AT(settings.owner_model_count_max), "0", 0, 65536, NULL, true,
@@ -122,15 +126,16 @@ const struct config_key config_keys[] = {
 	  "growing: a checkpoint or best version that replaces another only has to fit. 0: the free space is never checked." },
 	{ "checkpoint", "unnamed-max", CONFIG_BYTES, AT(settings.unnamed_bytes_max), "20G", 0, 1024 * TEBI, NULL, true,
 	  "Disk space for unnamed runs, steps abandoned by a rollback, and archived runs. When they take more, the "
-	  "daemon deletes unnamed runs first, then abandoned steps, then the archived runs with the fewest updates. "
+	  "daemon deletes from the user who has most of them: unnamed runs first, then abandoned steps, then the "
+	  "archived runs with the fewest updates. "
 	  "It never deletes the longest archived run of a name. 0: no limit." },
 	{ "checkpoint", "unnamed-age", CONFIG_DURATION_MS, AT(settings.unnamed_age_ms), "30d", 0, 3650 * DAY_MS, NULL, true,
 	  "The daemon deletes unnamed runs, steps abandoned by a rollback, and archived runs when they are older "
 	  "than this. Write a unit, as in 30d. 0: no limit." },
 	{ "checkpoint", "ended-max", CONFIG_BYTES, AT(settings.ended_bytes_max), "0", 0, 1024 * TEBI, NULL, true,
 	  "Disk space for all runs that are no longer training, named ones too. When they take more, the daemon "
-	  "deletes the oldest runs, unnamed ones first. The newest run is kept, and so are checkpoints with a file "
-	  "`keep`. 0: no limit." },
+	  "deletes the oldest runs of the user who has most of them, unnamed ones first. The newest run is kept, and so "
+	  "are checkpoints with a file `keep`. 0: no limit." },
 	{ "checkpoint", "ended-age", CONFIG_DURATION_MS, AT(settings.ended_age_ms), "0ms", 0, 3650 * DAY_MS, NULL, true,
 	  "The daemon deletes a run that has ended, even a named one, once it has been unchanged for this long. "
 	  "Write a unit, as in 180d. 0: no limit." },

@@ -13,6 +13,7 @@ struct settings {
 	uint64_t model_count_max;
 	uint64_t owner_memory_bytes_max; /* of the models of one user; 0: no such limit, like the next */
 	uint64_t owner_model_count_max;
+	uint64_t owner_disk_bytes_max; /* of the stored runs of one user; 0: no such limit */
 	uint64_t segment_count_max; /* of all models together */
 	uint64_t connection_count_max; /* to each of the two sockets */
 	uint64_t open_file_count_max; /* if open files limit segments or connections below what is set; else 0 */

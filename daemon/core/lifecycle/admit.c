@@ -22,6 +22,16 @@ static uint64_t first_step_bytes(const struct model *model, const struct model *
 	return bytes > freed ? bytes - freed : 0;
 }
 
+void service_log_refusal(const struct service *service, const struct model *model, int code, const struct reason *reason)
+{
+	char owner[OWNER_TEXT_BYTES];
+
+	if (code != STATUS_EMEMORY)
+		return;
+	owner_text(owner_of_memory(model), owner);
+	service_event(service, EVENT_WARNING, model->name, code, "%s: refused for %s: %s", model->name, owner, reason->text);
+}
+
 int service_admit(struct service *service, struct model *model, struct model *other, bool inherits,
                   struct reason *reason)
 {
@@ -32,6 +42,9 @@ int service_admit(struct service *service, struct model *model, struct model *ot
 	const bool frees_first = replaced && !model_is_pinned(replaced);
 	int code;
 
+	/* A load logs its own failure. */
+	if (model->state != MODEL_LOADING)
+		service_log_refusal(service, model, room, reason);
 	if (room < 0)
 		return room;
 	model->id = service->model_id_next; /* which advances when the model is included */

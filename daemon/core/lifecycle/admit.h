@@ -17,6 +17,9 @@ struct service;
 int service_admit(struct service *service, struct model *model, struct model *other, bool inherits,
                   struct reason *reason);
 
+/* Logs a refusal if it is for lack of memory, so that the operator learns of it too. */
+void service_log_refusal(const struct service *service, const struct model *model, int code, const struct reason *reason);
+
 /* Evicts idle models if that is necessary, and orders more memory for a model. Fails as eviction_make_room. */
 int service_order_more(struct service *service, const struct model *model, const struct segment_order *order,
 		       struct reason *reason);

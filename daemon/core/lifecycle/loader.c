@@ -19,6 +19,7 @@ enum {
 	RETRY_MS_MIN = 250,
 	RETRY_MS_MAX = 60000,
 	PATIENCE_MS = 3000,  /* how long registrations wait for what cannot be read, before they fail */
+	SIZES_MS = 8000,     /* how long after the start they wait for the sizes of the stored runs */
 	LOAD_COUNT_MAX = 16, /* at once: while some wait for the disk, others get their memory */
 };
 
@@ -337,6 +338,10 @@ bool loader_waits(struct service *service, const struct instant *now, const char
 	if (!service->catalog->has_scanned || service->stopping)
 		return false;
 	if (store_is_moving(service, name) || want(service, now, name, is_first))
+		return true;
+	/* Otherwise the job's first writes would not know what its user has stored. */
+	if (service->settings.owner_disk_bytes_max > 0 && now->monotonic_ms < service->facts.started_ms + SIZES_MS &&
+	    !catalog_knows_all(service, now))
 		return true;
 	/* As long as the state directory is empty, the file system that has everything may still be mounted there. */
 	if (is_first && (loader->scan == SCAN_FAILED ||

@@ -116,6 +116,19 @@ static void process_write(struct exposition *page, const struct service *service
 	exposition_gauge(page, "process_threads", "", "threads of the process", (double)facts.thread_count);
 }
 
+static void disk_write(struct exposition *page, const struct service *service)
+{
+	struct disk_facts disk = service->disk;
+
+	if (service->host.disk_read)
+		service->host.disk_read(service->host.context, &disk);
+	if (disk.size_bytes == 0)
+		return;
+	exposition_gauge(page, "emad_disk_size_bytes", "bytes", "size of the state directory's file system", (double)disk.size_bytes);
+	exposition_gauge(page, "emad_disk_free_bytes", "bytes", "free space there; on a network file system, before the latest write",
+	                 (double)disk.free_bytes);
+}
+
 /* Writes what each user's models take. False: there is no memory for the sums. */
 static bool users_write(struct exposition *page, const struct service *service)
 {
@@ -130,19 +143,26 @@ static bool users_write(struct exposition *page, const struct service *service)
 	if (settings->owner_model_count_max > 0)
 		exposition_gauge(page, "emad_user_models_limit", "", "models that one user may have (models-max-per-user)",
 		                 (double)settings->owner_model_count_max);
+	if (settings->owner_disk_bytes_max > 0)
+		exposition_gauge(page, "emad_user_disk_limit_bytes", "bytes", "disk space that the runs of one user may take "
+		                 "(disk-max-per-user)", (double)settings->owner_disk_bytes_max);
 	sums = owner_sums(service, &count);
 	if (!sums)
-		return LIST_EMPTY(&service->models);
-	for (int what = 0; what < 2; what++) {
+		return false;
+	for (int what = 0; count > 0 && what < 3; what++) {
 		if (what == 0)
 			exposition_family(page, GAUGE, "emad_user_memory_bytes", "bytes", "shared memory of one user's models");
-		else
+		else if (what == 1)
 			exposition_family(page, GAUGE, "emad_user_models", "", "models of one user");
+		else
+			exposition_family(page, GAUGE, "emad_user_disk_bytes", "bytes", "disk space of one user's runs");
 		for (uint32_t i = 0; i < count; i++) {
+			const uint64_t values[] = { sums[i].memory_bytes, sums[i].model_count, sums[i].disk_bytes };
+
 			snprintf(uid, sizeof uid, "%" PRId64, sums[i].owner.uid);
 			owner_text(&sums[i].owner, owner);
 			exposition_sample(page, NULL, "uid", sums[i].owner.token[0] ? owner : sums[i].owner.uid < 0 ? "unknown" : uid,
-			                  (double)(what == 0 ? sums[i].memory_bytes : sums[i].model_count));
+			                  (double)values[what]);
 		}
 	}
 	free(sums);
@@ -160,6 +180,7 @@ char *metrics_text(const struct service *service, bool open)
 		return NULL;
 	daemon_write(&page, service);
 	process_write(&page, service);
+	disk_write(&page, service);
 	is_whole = users_write(&page, service);
 	metrics_models_write(&page, service);
 	if (open)

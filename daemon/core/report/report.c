@@ -21,6 +21,7 @@ static json_t *limits_json(bool *whole, const struct settings *settings)
 	report_put(whole, limits, "memory_bytes_max", report_number(settings->memory_bytes_max));
 	report_put(whole, limits, "models_max", report_number(settings->model_count_max));
 	report_put(whole, limits, "memory_bytes_max_per_user", report_number(settings->owner_memory_bytes_max));
+	report_put(whole, limits, "disk_bytes_max_per_user", report_number(settings->owner_disk_bytes_max));
 	report_put(whole, limits, "models_max_per_user", report_number(settings->owner_model_count_max));
 	report_put(whole, limits, "segments_max", report_number(settings->segment_count_max));
 	report_put(whole, limits, "connections_max", report_number(settings->connection_count_max));
@@ -87,7 +88,7 @@ static json_t *owner_rows(bool *whole, const struct service *service)
 	uint32_t count;
 	struct owner_sum *sums = owner_sums(service, &count);
 
-	if (!sums && !LIST_EMPTY(&service->models))
+	if (!sums)
 		*whole = false;
 	for (uint32_t i = 0; i < count; i++) {
 		json_t *row = json_object();
@@ -95,6 +96,8 @@ static json_t *owner_rows(bool *whole, const struct service *service)
 		report_put_owner(whole, row, "uid", &sums[i].owner);
 		report_put(whole, row, "models", report_number(sums[i].model_count));
 		report_put(whole, row, "memory_bytes", report_number(sums[i].memory_bytes));
+		if (checkpoint_possible(service))
+			report_put(whole, row, "disk_bytes", report_number(sums[i].disk_bytes));
 		report_append(whole, rows, row);
 	}
 	free(sums);

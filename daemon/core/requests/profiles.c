@@ -65,6 +65,7 @@ int profiles_want(struct call *call, struct model *model, const struct profile *
 	}
 	if (!code && wants_order) {
 		code = service_order_more(call->service, model, &order, &call->reason);
+		service_log_refusal(call->service, model, code, &call->reason);
 		if (code)
 			profile_change_drop(model, &call->service->host);
 	}

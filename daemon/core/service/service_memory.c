@@ -2,6 +2,7 @@
  * Takes back orders for memory from the host, which has made it or says why not.
  */
 #include "daemon/core/catalog/catalog.h"
+#include "daemon/core/catalog/limits.h"
 #include "daemon/core/catalog/model_list.h"
 #include "daemon/core/lifecycle/admit.h"
 #include "daemon/core/model/model.h"
@@ -36,10 +37,15 @@ static bool is_wanted(const struct model *model, const struct segment_order *ord
 }
 
 /* If an order has failed, logs that and fails the requests that wait for its memory. */
-static bool has_failed(struct service *service, const struct model *model, const struct segment_order *order)
+static bool has_failed(struct service *service, const struct model *model, struct segment_order *order)
 {
+	struct usage usage;
+
 	if (order->status == 0)
 		return false;
+	usage = limits_usage(service, model, NULL, false);
+	if (order->status == STATUS_EMEMORY)
+		limits_name_other_users(&usage, order->lacking_bytes, &order->reason);
 	service_event(service, EVENT_ERROR, model->name, order->status, "%s'%s': %s",
 		      order->status == STATUS_EMEMORY ? "no memory for " : "cannot create the shared memory of ",
 		                                                           model->name,

@@ -77,6 +77,7 @@ struct service {
 	struct host host;
 	struct settings settings;
 	struct service_facts facts;
+	struct disk_facts disk; /* as the latest write has found it */
 	struct counters counters;
 	struct shares shares;
 	struct metrics_times update_times;

@@ -354,6 +354,7 @@ static int candidate_add(struct candidates *candidates, const struct stored_dire
 	candidates->items = items;
 	items[candidates->count++] = (struct retained){
 		.key = directory,
+		.owner = (uintptr_t)directory->account,
 		.class = class,
 		.bytes = bytes,
 		.updates = directory->summary.updates,

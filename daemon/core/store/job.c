@@ -105,8 +105,37 @@ static struct known_checkpoint known_of(const struct service *service, const str
 					 writing && writing != job ? writing->save.name.version : 0};
 }
 
+static uint64_t write_bytes(const struct store_job *job)
+{
+	return store_job_bytes(job) + (job->kind == JOB_SAVE ? job->save.manifest_bytes : 0);
+}
+
+/* Applies disk-max-per-user. The owner's writes that are under way count as stored; a new manifest takes no room. */
+static void owner_limit_check(const struct service *service, struct store_job *job)
+{
+	const bool grows = job->kind == JOB_SNAPSHOT || (job->kind == JOB_SAVE && job->save.as != SAVE_MANIFEST);
+	struct job_room *room = &job->room;
+	uint64_t bytes;
+
+	room->owner_bytes_max = grows ? service->settings.owner_disk_bytes_max : 0;
+	room->is_over_limit = false;
+	if (room->owner_bytes_max == 0)
+		return;
+	room->owner = &service_model(service, job->model)->facts.owner;
+	room->owner_bytes = disk_accounts_bytes(&service->catalog->accounts, room->owner);
+	bytes = room->owner_bytes + write_bytes(job);
+	LIST_EACH (other, &service->jobs, link) {
+		const bool is_writing = !other->is_complete && other->room.owner && !other->room.is_over_limit;
+
+		if (is_writing && owner_equal(other->room.owner, room->owner))
+			bytes += write_bytes(other);
+	}
+	room->is_over_limit = bytes > room->owner_bytes_max + room->freed_bytes;
+}
+
 void store_submit(struct service *service, const struct instant *now, struct store_job *job)
 {
+	owner_limit_check(service, job);
 	job->wall_us = now->wall_us;
 	job->known = known_of(service, job);
 	job->room.is_unchecked = service->settings.keep_free_count == 0;
@@ -240,6 +269,8 @@ void store_complete(struct service *service, const struct instant *now, struct s
 	struct model *model = service_model(service, job->model);
 
 	job->is_complete = true;
+	if (job->room.size_bytes > 0)
+		service->disk = (struct disk_facts){job->room.size_bytes, job->room.free_bytes};
 	if (job->slot >= 0)
 		versions_unpin(&model->versions, (uint32_t)job->slot);
 	if (job->pins)

@@ -63,8 +63,12 @@ struct job_room {
 	bool is_admitted;          /* by room_decide, so it may use the reserve */
 	uint64_t freed_bytes;      /* that were deleted for it, and count as free */
 	uint64_t yield_bytes;      /* the disk thread abandons the write if less than this is free */
+	const struct owner *owner; /* of the run, if disk-max-per-user applies to the write; for the loop thread */
+	uint64_t owner_bytes, owner_bytes_max; /* what that owner has stored, and may store */
+	bool is_over_limit;        /* the disk thread refuses the write, in its turn */
 	uint64_t write_bytes;      /* result: what remained to be written */
 	uint64_t free_bytes;       /* result: at the last check; 0: not known */
+	uint64_t size_bytes;       /* result: of the file system; 0: not known */
 	bool has_yielded;          /* result */
 	enum room_refusal refusal; /* result */
 };

@@ -8,6 +8,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 
+#include "daemon/core/catalog/catalog.h"
 #include "daemon/core/catalog/steps.h"
 #include "daemon/core/common/attributes.h"
 #include "daemon/core/model/memory/saved_state.h"
@@ -81,11 +82,28 @@ static bool replaces_its_like(const struct store_job *job)
 	return true;
 }
 
-static struct room_write write_of(const struct store_job *job)
+/*
+ * disk-max-per-user counts as a disk without a reserve. What is stored counts as it is now, because the writes and
+ * deletions that were ahead of this one have ended.
+ */
+static struct room_write limited_write_of(const struct service *service, const struct job_room *room)
+{
+	const uint64_t used = disk_accounts_bytes(&service->catalog->accounts, room->owner),
+		       most = room->owner_bytes_max;
+
+	return (struct room_write){
+		.bytes = room->write_bytes + (used > most ? used - most : 0),
+		.free_bytes = used < most ? most - used : 0,
+	};
+}
+
+static struct room_write write_of(const struct service *service, const struct store_job *job)
 {
 	const struct job_room *room = &job->room;
 	const uint64_t all_bytes = store_job_bytes(job), left_bytes = room->write_bytes ? room->write_bytes : all_bytes;
 
+	if (room->refusal == ROOM_OVER_LIMIT)
+		return limited_write_of(service, room);
 	/* A write that has failed by itself, as under a quota, needs room for the files that it has not completed. */
 	if (room->refusal == ROOM_NOT_REFUSED)
 		return (struct room_write){.bytes = left_bytes < all_bytes ? left_bytes : all_bytes};
@@ -124,7 +142,7 @@ static void file_drop(struct service *service, const struct instant *now, struct
 /* Carries out the decision, and returns whether the write is to be repeated. */
 static bool room_make(struct service *service, const struct instant *now, struct model *model, struct store_job *job)
 {
-	const struct room_write write = write_of(job);
+	const struct room_write write = write_of(service, job);
 	const bool has_failed = job->room.refusal == ROOM_NOT_REFUSED;
 	/* Deleting frees nothing under an exceeded quota. It has helped only if a write gets further than before. */
 	const bool is_in_vain = has_failed && model->room.lacking_bytes > 0 && write.bytes >= model->room.lacking_bytes;
@@ -142,7 +160,7 @@ static bool room_make(struct service *service, const struct instant *now, struct
 	free(files);
 	if (has_failed && is_written)
 		model->room.lacking_bytes = write.bytes;
-	job->room.is_admitted |= is_written && !has_failed;
+	job->room.is_admitted |= is_written && !has_failed && job->room.refusal != ROOM_OVER_LIMIT;
 	return is_written;
 }
 

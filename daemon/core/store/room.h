@@ -3,7 +3,8 @@
  *
  * A write carries its reserve, and the disk thread does not begin it unless that much stays free. So a disk with room
  * costs one statvfs. Otherwise the job comes back with the free space, room_decide (room_policy.h) chooses among the
- * run's files, and the job is repeated behind their deletion. No other run's files are touched.
+ * run's files, and the job is repeated behind their deletion. No other run's files are touched. A write that would
+ * exceed disk-max-per-user takes the same way.
  *
  * Loop thread only.
  */

@@ -30,13 +30,22 @@ static bool has_node_directories(const struct files_place *place)
 	return fd >= 0;
 }
 
-/* Sets room->free_bytes. Some FUSE file systems report no size, and others one without a limit. */
+/* Sets free_bytes and size_bytes. Some FUSE file systems report no size, and others one without a limit. */
 static bool free_measure(const struct files_place *place, int fd, struct job_room *room)
 {
 	struct statvfs disk;
 
 	return place->calls->fstatvfs && place->calls->fstatvfs(fd, &disk) == 0 && disk.f_blocks != 0 &&
-	       !__builtin_mul_overflow(disk.f_bavail, disk.f_frsize, &room->free_bytes);
+	       !__builtin_mul_overflow(disk.f_bavail, disk.f_frsize, &room->free_bytes) &&
+	       !__builtin_mul_overflow(disk.f_blocks, disk.f_frsize, &room->size_bytes);
+}
+
+void files_room_read(const char *path, struct disk_facts *facts)
+{
+	struct statvfs disk;
+
+	if (statvfs(path, &disk) == 0)
+		*facts = (struct disk_facts){disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize};
 }
 
 /* btrfs reports deleted files as free only after its next commit. Returns whether it has committed. */
@@ -57,6 +66,16 @@ static int reserve_refuse(const struct files_place *place, struct job_room *room
 		quantity_size(room->free_bytes).text, quantity_size(room->reserve_bytes).text, place->space_hint);
 }
 
+static int limit_refuse(struct job_room *room, struct reason *reason)
+{
+	room->refusal = ROOM_OVER_LIMIT;
+	return reason_set(
+		reason, -ENOSPC,
+		"the run's owner has stored %s, and the limit is %s (disk-max-per-user); free some disk space "
+		"with 'emactl remove MODEL'",
+		quantity_size(room->owner_bytes).text, quantity_size(room->owner_bytes_max).text);
+}
+
 int files_room_check(const struct files_place *place, int directory, uint64_t bytes, struct job_room *room,
 		     struct reason *reason)
 {
@@ -64,6 +83,8 @@ int files_room_check(const struct files_place *place, int directory, uint64_t by
 
 	room->write_bytes = bytes;
 	room->yield_bytes = 0;
+	if (room->is_over_limit)
+		return limit_refuse(room, reason);
 	if (room->is_unchecked || !free_measure(place, directory, room))
 		return 0;
 	if (room->shard_count > 1 && (room->is_remote || has_node_directories(place)))

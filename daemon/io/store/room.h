@@ -3,7 +3,11 @@
  */
 #pragma once
 
+#include "daemon/core/host.h"
 #include "daemon/io/store/place.h"
+
+/* Measures the file system of a path. After a failure `facts` is as it was. */
+void files_room_read(const char *path, struct disk_facts *facts);
 
 /*
  * Fills in the results of `room` for a write into a directory. -ENOSPC with a sentence: so many bytes do not fit, or

@@ -7,9 +7,9 @@ import subprocess
 
 import emad
 import pytest
-from conftest import WAIT_SECONDS
+from conftest import HTTP_SETTINGS, WAIT_SECONDS, Web
 from test_shared_state import until
-from tight_disk import NAME, Disk, weights
+from tight_disk import NAME, VERSION, Disk, weights
 
 pytestmark = pytest.mark.filterwarnings("ignore::emad.DaemonWarning")
 
@@ -266,6 +266,14 @@ def test_a_write_that_fails_by_itself_takes_the_place_of_spares(disk):
         for step in range(1, 6):
             disk.score(trainer, step, accuracy=step)
             assert disk.best() == disk.checkpoint()["step"] == step
+
+
+def test_the_metrics_have_the_free_space_as_it_is_now(disk):
+    disk.start(HTTP_SETTINGS)
+    for room in (50, 5):
+        disk.leave(room)
+        text = Web(disk.process).request("/metrics").text.decode()
+        assert f"\nemad_disk_free_bytes {round(disk.free() * VERSION)}\n" in text
 
 
 def stall(disk):

@@ -98,6 +98,7 @@ static const struct {
 	{ "limits", "memory-max-per-user", "2G", "2G" },
 	{ "limits", "memory-max-per-user", "25%", "25%" },
 	{ "limits", "memory-max-per-user", "0", "0" },
+	{ "limits", "disk-max-per-user", "500G", "500G" },
 	{ "limits", "models-max-per-user", "8", "8" },
 	{ "limits", "memory-max", "1048576B", "1M" },
 	{ "limits", "waiting-memory-max", "3T", NULL },

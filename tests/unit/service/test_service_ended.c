@@ -67,7 +67,9 @@ static void refused(int i, int status)
 	uint64_t events = host.event_count;
 
 	fake_host_expect(&host, fake_trainer_register(&trainers[i]), status);
-	ck_assert_uint_eq(host.event_count, events);
+	/* A lack of memory is logged, and nothing else happens. */
+	ck_assert_uint_eq(host.event_count, events + (status == STATUS_EMEMORY));
+	ck_assert(status != STATUS_EMEMORY || strstr(host.event, "refused"));
 }
 
 START_TEST(the_model_that_is_unused_longest_gives_way_and_no_more_than_needed)

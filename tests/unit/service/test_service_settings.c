@@ -162,10 +162,11 @@ START_TEST(a_memory_limit_below_what_is_in_use_refuses_what_is_new)
 	ck_assert_float_eq(fake_average(&host, "first", NULL), 3);
 	answer = fake_host_expect(&host, fake_trainer_register(&second), STATUS_EMEMORY);
 	ck_assert_msg(strstr(answer->error, "of 4096 (memory-max)") != NULL, "%s", answer->error);
+	ck_assert_msg(strstr(host.event, "of 4096 (memory-max)") != NULL, "%s", host.event);
 	/* And room that is given back is room again. */
 	host.settings.memory_bytes_max = UINT64_C(1) << 30;
 	reconfigure();
-	ck_assert_uint_eq(host.event_count, events + 1);
+	ck_assert_uint_eq(host.event_count, events + 2);
 	fake_trainer_join(&second);
 }
 END_TEST

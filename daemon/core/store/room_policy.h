@@ -1,6 +1,6 @@
 /*
  * Whether a run may write on a disk that is nearly full, and which of its files go for that. room_decide alone says so,
- * and room.c carries it out. Pure. client/docs/storage.md has the same rules as tables.
+ * and room.c carries it out. Pure. daemon/emad.8 has the same rules under DISK SPACE.
  */
 #pragma once
 

@@ -218,6 +218,18 @@ def test_a_resume_from_an_earlier_step_needs_two_more_versions(disk):
             assert step in disk.versions() and disk.free() >= 4
 
 
+def test_eleven_versions_are_enough_for_a_script_that_saves_before_its_first_validation(disk):
+    disk.start()
+    disk.leave(11)
+    with disk.trainer() as trainer:
+        for step in range(1, 11):
+            disk.score(trainer, step, accuracy=-abs(step - 6)) if step % 2 == 0 else push(disk, trainer, step)
+            disk.settle()
+            disk.write("last.pt", 3.9)
+    disk.settle()
+    assert disk.best() == 6 and disk.checkpoint()["step"] == 10
+
+
 def test_abandoned_steps_keep_their_best_version_but_not_the_spares_of_the_run(disk):
     disk.start()
     with disk.trainer() as trainer:

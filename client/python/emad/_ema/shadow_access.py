@@ -153,8 +153,6 @@ class ShadowAccess:
         - `is_kept` is set, which means that the script is using a reference to the module that it obtained earlier.
         """
         record, module = self._session.record, self.shadow.mirror.module
-        if not (is_kept or self.turns.is_interrupting):
-            self.shadow.mirror.hand_out(is_listed=False)
         is_teacher = self._last_read in ((record.generation, record.count.updates - back) for back in (0, 1))
         may_be_stale = is_kept or (is_teacher and record.phase is Phase.OPEN and self._session.is_open)
         if module is not None and may_be_stale:
@@ -165,6 +163,7 @@ class ShadowAccess:
         else:
             module = read()
         if not is_kept:
+            self.shadow.mirror.hand_out(is_listed=False)
             self._last_read = self._session.record.generation, self._session.record.count.updates
         return module
 

@@ -95,17 +95,21 @@ class Mirror:
         self.key, self.updates, self._is_listed = (0, 0), -1, False
 
     def hand_out(self, is_listed: bool) -> None:
-        """Records how the module was reached, unless the script has already written to it.
+        """Records how the module was reached, unless a write since the previous time is still to be judged.
 
         DDP lists the modules() of emad's class right before each broadcast. A script that loads values in place gets
         the tensors by name or from state_dict(), which DDP never does.
         """
         if is_listed != self._is_listed and self.module is not None and not self.is_at_work:
             with self.at_work():
-                if not self.written():
+                tensors = self._tensors()
+                if any(tensor.is_inference() for tensor in tensors):  # These have no version counter.
+                    return
+                # Compare no values, because torch.export reads attributes in a mode in which that raises.
+                if list(map(_version, tensors)) == self._writes:
                     self._is_listed = is_listed
                     if is_listed and not self._sums:
-                        self._take_sums(self._tensors())
+                        self._take_sums(tensors)
 
     def places(self) -> list[Place]:
         assert self.module is not None

@@ -204,6 +204,11 @@ def is_permanent(error: Exception) -> bool:
     return isinstance(error, _PERMANENT) or (isinstance(error, Error) and error.code in _PERMANENT_CODES)
 
 
+def lacks_room(error: object) -> bool:
+    """Whether the daemon could not write, because its disk is full or a quota is exceeded."""
+    return isinstance(error, Error) and error.code in (-errnos.ENOSPC, -errnos.EDQUOT)
+
+
 CREATE_IN_RANKS = (
     "In a distributed job, let each rank create the EMA after the process group, which in Lightning is "
     "configure_model()"

@@ -78,6 +78,11 @@ int replace_archive_copy(struct call *call, struct model *model)
 
 /* ---- a new run --------------------------------------------------------------------------------------------------- */
 
+static bool lacks_room(int code)
+{
+	return code == -ENOSPC || code == -EDQUOT;
+}
+
 /* Whether the model's place on disk is taken by a run that nobody decided to replace. */
 static bool is_in_conflict(const struct model *model)
 {
@@ -104,6 +109,11 @@ int replace_flush(struct call *call, struct model *model)
 	}
 	for (uint32_t r = 0; code < 0 && r < model->world; r++)
 		rank_reclaim(&model->segments.records[r]);
+	if (lacks_room(code) && call->request->operation == OP_REGISTER)
+		reason_set(&call->reason, code,
+			   "nothing is averaged, because the previous run of '%s' must be saved first. Free disk space "
+			   "('emactl remove' deletes runs), or choose another name. Cause: %s",
+			   model->name, model->checkpoint.error.text);
 	return code;
 }
 
@@ -137,6 +147,13 @@ void replace_describe(const struct service *service, const char *name, struct no
 }
 
 /* ---- going back -------------------------------------------------------------------------------------------------- */
+
+int replace_flush_abandoned(struct call *call, struct model *model)
+{
+	const int code = checkpoint_flush(call, model);
+
+	return call->request->operation == OP_REGISTER && lacks_room(code) ? 0 : code;
+}
 
 uint64_t replace_fork(struct service *service, struct model *model, uint64_t step)
 {

@@ -1,9 +1,9 @@
 /*
  * The ways in which a registration or a rollback takes something away from a run. Each has the run written first, and fails if that
- * fails.
+ * fails. Only a resume on a full disk gives up the steps that it abandons.
  *
  *     a new run replaces it            replace_flush; its directory is archived with the checkpoint of the new run's first update
- *     it goes back to an earlier step  checkpoint_flush, replace_fork; the later steps are archived with its next checkpoint
+ *     it goes back to an earlier step  replace_flush_abandoned, replace_fork; its next checkpoint archives later steps
  *     it loses profiles or tensors     replace_archive_copy; the run itself keeps its id
  *
  * Loop thread only.
@@ -27,6 +27,9 @@ void replace_describe(const struct service *service, const char *name, struct no
 
 /* Writes the newest version as an archived run. 0, CALL_WAIT, or why it cannot be written. */
 int replace_archive_copy(struct call *call, struct model *model);
+
+/* As checkpoint_flush, before a run goes back. For a registration, a lack of room is no failure. */
+int replace_flush_abandoned(struct call *call, struct model *model);
 
 /*
  * Gives a run that abandons the steps after `step` a new id. Its checkpoints and scores of those steps stay on disk under the old one.

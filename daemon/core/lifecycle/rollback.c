@@ -316,7 +316,7 @@ static bool archives(const struct call *call, const struct model *model, const s
 /* Has the target brought into a slot from which it can be taken. */
 static int fetch(struct call *call, struct model *model, const struct rollback_target *target)
 {
-	const int code = target->archives ? checkpoint_flush(call, model) : 0;
+	const int code = target->archives ? replace_flush_abandoned(call, model) : 0;
 
 	if (code)
 		return code;

@@ -184,13 +184,13 @@ static bool restore_abandons(const struct call *call, const struct model *model,
 	return shared_step(call, model, wish) < versions_newest(&model->versions)->step;
 }
 
-/* Has the run written before its seeds begin to replace it. Only steps that are abandoned must not be lost. */
+/* Has the run written before its seeds begin to replace it. Only abandoned steps are worth a failure. */
 static int restore_flush(struct call *call, struct model *model, const struct wish *wish)
 {
 	int code;
 
 	if (restore_abandons(call, model, wish))
-		return checkpoint_flush(call, model);
+		return replace_flush_abandoned(call, model);
 	if (!wish->has_lineage || shared_step(call, model, wish) == call->request->start_step)
 		return 0;
 	code = checkpoint_flush(call, model);
@@ -224,8 +224,13 @@ static void abandonment_tell(const struct service *service, struct model *model,
 {
 	struct score best[SCORE_NAME_COUNT_MAX], kept;
 	size_t count = scores_list_best(model->facts.scores, best);
+	const uint64_t stored_step = archived_id != 0 && model->checkpoint.step > step ? model->checkpoint.step : step;
 
-	if (archived_id != 0)
+	if (model->checkpoint.failure_count > 0 && stored_step < last_step)
+		notice_add(&model->notice, NOTICE_LOST,
+		           "the rolled-back steps %" PRIu64 " to %" PRIu64 " are not archived: the disk has no room for them",
+		           stored_step + 1, last_step);
+	else if (archived_id != 0)
 		notice_add(&model->notice, NOTICE_ARCHIVED,
 		           "the rolled-back steps %" PRIu64 " to %" PRIu64 " are archived as run %016" PRIx64 " "
 		           "('emactl rollback %s --run %016" PRIx64 "' restores them)",

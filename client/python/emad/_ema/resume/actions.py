@@ -9,7 +9,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from ..._calls.posthoc import is_shard
-from ..._errors import ArgumentError, Error, ManifestError, NoVersionError
+from ..._client import roll_back
+from ..._errors import ArgumentError, Error, ManifestError, NoModelError, NoVersionError, ProfileError, lacks_room
 from ..._group import lineage, new_layout, stored_shards
 from ..._group.stored_shards import StoredShards
 from ..._warn import ResumeWarning, warn
@@ -108,6 +109,30 @@ class Actions:
         is_lost = session.trainer is None and fits and session.has_name
         if is_lost:
             self._rejoin()
+
+    def check(self, facts: Facts, decision: Decision, undo_failure: Error | None) -> None:
+        """Raises if a resume must not go back, before anything has changed the stored run.
+
+        `undo_failure` is why the daemon cannot restore that run for a job that may only evaluate.
+        """
+        session = self._session
+        is_rollback = decision.action is Action.ROLL_BACK and facts.rewind != "continue"
+        if not (decision.action is Action.RESTORE or (is_rollback and decision.step < facts.current.step)):
+            return
+
+        def check() -> None:
+            if undo_failure and lacks_room(undo_failure) and self.is_unwritten():
+                raise undo_failure
+            if facts.mismatch == "profiles":
+                # Any user may change the schedules, which comes first, but only the owner may roll back.
+                with contextlib.suppress(NoVersionError, NoModelError, ProfileError, ManifestError):
+                    roll_back(session.client, session.name, facts.current.step, dry_run=True)
+
+        session.topology.together(check, "resume the stored run")
+
+    def is_unwritten(self) -> bool:
+        """Whether the daemon has failed to write the run's latest steps. This is not a collective."""
+        return bool(((self._session.show() or {}).get("checkpoint") or {}).get("failures"))
 
     def prepare(self, facts: Facts, decision: Decision) -> bool:
         """Carries out a preliminary action, such as restoring an archived run, and returns whether it succeeded.

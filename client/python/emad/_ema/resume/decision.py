@@ -190,6 +190,8 @@ class Facts:
 
     That is, an earlier EMA was updated under the same name, and no weights were loaded since this EMA was constructed.
     """
+    is_disk_full: bool = False
+    """Whether a resume has found no room to archive the steps that it abandons."""
     is_archiving: bool = True
     """Whether the daemon has a state directory to archive runs in. Like `is_rerun`, this only affects messages."""
 

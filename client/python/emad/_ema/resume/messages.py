@@ -122,6 +122,8 @@ def report(name: str, facts: Facts, decision: Decision, cause: str, archived_run
 
     def previous() -> str:
         what = f"part of the run from step {kept + 1} to {before}" if goes_back else f"previous run (at step {before})"
+        if facts.is_disk_full:
+            return f"The {what} is not archived, because the disk is full"
         if not facts.is_archiving:
             return f"The {what} is gone, because the daemon has no state directory to archive it in"
         return f"The {what} is archived; {rollback_command(name, archived_run())} restores it"
@@ -189,7 +191,7 @@ def report(name: str, facts: Facts, decision: Decision, cause: str, archived_run
     elif reason in (Reason.OWN_STATE, Reason.PROBABLY_OWN_STATE):
         text = f"Resuming the EMA at step {updates} from the loaded state"
         # This is the normal case after a crash, so the message gives no advice.
-        is_routine = goes_back and facts.is_archiving and not cause
+        is_routine = goes_back and facts.is_archiving and not (cause or facts.is_disk_full)
         if is_routine:
             text += f"; the steps from {kept + 1} to {before} are archived"
         elif goes_back:

@@ -163,15 +163,16 @@ def taking_again(session: Session, waits: bool, leave: Callable[[], None], join:
         yield has_name
 
 
-def choose_another(session: Session) -> str:
-    """Returns a free name for an EMA that has lost its own, and warns the user. All ranks must call it."""
+def choose_another(session: Session, cause: str = "") -> str:
+    """Returns a free name for an EMA that cannot have its own, and warns the user. All ranks must call it."""
     before, topology = session.name, session.topology
     free = topology.together(lambda: free_name(session.client, before, session), "find an unused name for the EMA")
     name = topology.gather("a free name", free)[0]
     if topology.is_first:
         is_here = session.record.phase is Phase.DISPLACED or (_is_held_here(before) and not session.has_name)
         taker = "another EMA in this process" if is_here else "another job"
-        warn(f"{taker} has taken the name '{before}', so this EMA continues as '{name}'", UsageWarning)
+        cause = cause or f"{taker} has taken the name '{before}'"
+        warn(f"{cause}, so this EMA continues as '{name}'", UsageWarning)
     return name
 
 

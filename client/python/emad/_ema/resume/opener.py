@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from dataclasses import replace
 
-from ..._errors import Error
+from ..._errors import Error, lacks_room
 from ..._models.replaced import warn_if_kept
 from ..._warn import Deferred, ResumeWarning, warn
 from ..pusher import Pusher
@@ -103,13 +103,21 @@ class Opener:
                 decision = self.inquiry.decide(facts)
                 self.undo.begin(is_provisional)
                 is_rollback = decision.action is Action.ROLL_BACK and (state or facts.mismatch == "profiles")
-                if decision.action not in (Action.BRING_BACK, Action.ADAPT) and not is_rollback:
-                    break
+                try:
+                    self.actions.check(facts, decision, self.undo.failure if is_provisional else None)
+                    if decision.action not in (Action.BRING_BACK, Action.ADAPT) and not is_rollback:
+                        inexact = self._conclude(facts, decision, reading, weights)
+                        break
+                    is_prepared = self.actions.prepare(facts, decision)
+                except Error as error:
+                    if not lacks_room(error) or session.topology.plan is not None:
+                        raise
+                    self._start_beside(facts, decision, reading, weights)
+                    return
                 may_bring_back = may_bring_back and decision.action is not Action.BRING_BACK
-                if self.actions.prepare(facts, decision) and decision.action is Action.BRING_BACK:
+                if is_prepared and decision.action is Action.BRING_BACK:
                     self._report(facts, decision, state, cause)
                 rollback = (facts, decision) if is_rollback and state else rollback
-            inexact = self._conclude(facts, decision, reading, weights)
         self._pusher.announce()
         self._report(*(rollback or (facts, decision)), state, cause)
         self._warn_if_copies_differ(decision, state)
@@ -216,10 +224,27 @@ class Opener:
         self._pusher.prepare()
         return inexact
 
+    def _start_beside(self, facts: Facts, decision: Decision, reading: Reading, weights: Tensors) -> None:
+        """Opens the job's EMA under a free name, because the disk has no room to archive the stored run."""
+        session = self._session
+        if reading.state is None and decision.action is Action.CONTINUE:
+            reading = reading._replace(state=replace(self._reader.incoming(), updates=decision.updates))
+        name = names.choose_another(session, f"the disk has no room to archive the stored run of '{session.name}'")
+        self.leave_name()
+        session.commit(name=name, mismatch="none")
+        session.has_name = True
+        new_run = Decision(Action.START_NEW, Reason.NO_RUN, decision.updates)
+        self._conclude(replace(facts, current=Run(0)), new_run, reading, weights)
+        self._pusher.announce()
+
     def _report(self, facts: Facts, decision: Decision, state: Incoming | None, cause: str) -> None:
         topology, stored_step = self._session.topology, self.inquiry.opening.current.step
         is_reported = (state is None or not state.is_own or cause) and (topology.plan is None or topology.is_first)
         if is_reported:
+            if decision.action in (Action.ROLL_BACK, Action.RESTORE):
+                with contextlib.suppress(Error):
+                    is_full = self.actions.is_unwritten() and not self.actions.archived_run(facts)
+                    facts = replace(facts, is_disk_full=is_full)
             has_warned = messages.report(
                 self._session.name, facts, decision, cause, lambda: self.actions.archived_run(facts)
             )

@@ -48,7 +48,8 @@ class Owner:
             is_late = actions.unread_step > 0 and not all(gather("the stored run", bool(session.unwanted_run)))
             if self._inquiry.first.action in (Action.ADAPT, Action.START_NEW) and not is_late:
                 self._opener.undo.begin(is_provisional=not session.is_unnamed, is_logged=not actions.unread_step)
-            if is_late or (actions.unread_step and any(gather("the undo", self._opener.undo.drop_if_failed()))):
+            replaces = actions.unread_step or self._inquiry.first.action is Action.START_NEW
+            if is_late or (replaces and any(gather("the undo", self._opener.undo.drop_if_failed()))):
                 # A new node, or one with a full disk, could not undo the new run, so only an update may start it.
                 self._inquiry.first = replace(self._inquiry.first, action=Action.WAIT_NEW)
                 session.keep_run_open()

@@ -70,6 +70,11 @@ class Undo:
         """Whether the changes to the run will be undone when the job ends."""
         return self._session.name in _notes and not self._is_cancelled and self._session.has_name
 
+    @property
+    def failure(self) -> Error | None:
+        """Why begin() could not record the undo, or None."""
+        return _notes.get(self._session.name, _Note()).failure
+
     @contextlib.contextmanager
     def holding(self) -> Iterator[None]:
         """Keeps the daemon from undoing changes during the with block. Call begin() inside the block.
@@ -104,8 +109,7 @@ class Undo:
 
     def drop_if_failed(self) -> bool:
         """Forgets an undo that begin() could not record, unless for lack of a right. Returns whether it has."""
-        failure = _notes.get(self._session.name, _Note()).failure
-        has_failed = failure is not None and not is_permanent(failure)
+        has_failed = self.failure is not None and not is_permanent(self.failure)
         if has_failed:
             del _notes[self._session.name]
         return has_failed

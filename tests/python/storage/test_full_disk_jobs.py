@@ -1,0 +1,130 @@
+"""A job whose predecessor has left an unwritten run on a full disk has the EMA that it would have on an empty one."""
+
+import contextlib
+import copy
+import errno
+
+import emad
+import numpy as np
+import pytest
+from tight_disk import NAME, Disk, weights
+
+torch = pytest.importorskip("torch")
+from ema_classes import KINDS, Training
+
+pytestmark = pytest.mark.filterwarnings("ignore::emad.EmadWarning")
+
+
+@pytest.fixture
+def disk(tmp_path):
+    with contextlib.closing(Disk(tmp_path)) as disk:
+        disk.start()
+        yield disk
+
+
+def first_job(disk, kind, is_written_at=0):
+    """Trains to step 6, and saves a checkpoint at step 4. The disk fills up after step `is_written_at`."""
+    job = Training(kind, client=disk.client, name=NAME)
+    for step in range(6):
+        if step == is_written_at:
+            if step:
+                job.ema.flush()
+                disk.client.checkpoint(NAME)
+            disk.leave(0)
+        if step == 4:
+            saved = copy.deepcopy((job.model.state_dict(), job.optimizer.state_dict(), job.saved()))
+        job.train(1)
+    job.ema.close()
+    return saved
+
+
+def resumed(kind, saved, with_state=True, **options):
+    job = Training(kind, **options)
+    job.model.load_state_dict(saved[0])
+    job.optimizer.load_state_dict(copy.deepcopy(saved[1]))
+    job.steps = 4
+    if with_state:
+        job.ema.load_state_dict(saved[2])
+    return job
+
+
+def expected(client, kind, count, seed=0):
+    job = Training(kind, seed, client=client).train(count)
+    with contextlib.closing(job.ema):
+        return job.shown()
+
+
+def value(client, name=NAME):
+    with client.view(name) as view:
+        return view.step, [np.array(view[key]).tolist() for key in view]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("kind", "is_written_at"), [*((kind, 0) for kind in KINDS), ("ModelEMA", 2), ("ModelEMA", 5)])
+def test_a_resume_gives_up_the_steps_that_it_abandons(disk, client, kind, is_written_at):
+    job = resumed(kind, first_job(disk, kind, is_written_at), client=disk.client, name=NAME)
+    with pytest.warns(emad.DaemonWarning, match=f"steps {max(is_written_at, 4) + 1} to 6 are not archived"):
+        job.train(4)
+    assert job.shown() == expected(client, kind, 8)
+    disk.leave(20)
+    assert disk.client.checkpoint(NAME) == 8
+    job.ema.close()
+    assert [row["step"] for row in disk.client.history(NAME)["archived"] if row["step"] > 4] == [5] * (is_written_at > 4)
+
+
+def test_a_resume_by_the_weights_goes_back_too(disk, client):
+    job = resumed("ModelEMA", first_job(disk, "ModelEMA", 4), with_state=False, client=disk.client, name=NAME)
+    with contextlib.closing(job.ema):
+        assert job.train(4).shown() == expected(client, "ModelEMA", 8)
+        assert value(disk.client)[0] == 8
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("options", [{}, {"resume": "never"}, {"resume": "never", "profiles": {"more": "swa"}}])
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_rerun_takes_another_name(disk, client, kind, options):
+    first_job(disk, kind)
+    before = value(disk.client)
+    with pytest.warns(emad.UsageWarning, match="no room.*continues as"):
+        job = Training(kind, 1, client=disk.client, name=NAME, **options).train(3)
+    assert job.shown() == expected(client, kind, 3, seed=1)
+    job.ema.close()
+    assert value(disk.client) == before and value(disk.client, job.ema.name)[0] == 3
+
+
+def test_an_evaluation_does_not_cost_the_unwritten_steps(disk):
+    saved = first_job(disk, "ModelEMA")
+    before = value(disk.client)
+    job = resumed("ModelEMA", saved, client=disk.client, name=NAME)
+    job.ema.flush()
+    job.ema.close()
+    assert value(disk.client) == before
+
+
+def test_a_guess_continues_the_stored_values_under_another_name(disk, client):
+    """Weights that match no step have a copy of the run archived first."""
+    ends = []
+    for daemon in (disk.client, client):
+        job = Training("ModelEMA", client=daemon, name=NAME)
+        if daemon is disk.client:
+            disk.leave(0)
+        job.train(6).ema.close()
+        job.step()
+        saved = job.model.state_dict(), job.optimizer.state_dict()
+        job = resumed("ModelEMA", saved, with_state=False, client=daemon, name=NAME, updates=6)
+        ends.append(job.train(2).shown())
+        job.ema.close()
+    client.remove(NAME)
+    assert ends[0] == ends[1]
+
+
+def test_a_trainer_is_told_that_nothing_is_averaged(disk):
+    with disk.trainer() as trainer:
+        disk.leave(0)
+        trainer.push(1, weights(1), wait=True)
+    with pytest.raises(emad.SystemCallError, match="nothing is averaged.*emactl remove") as refusal:
+        disk.trainer(resume="never")
+    assert refusal.value.errno == errno.ENOSPC
+    with pytest.raises(emad.SystemCallError):
+        disk.client.rollback(NAME, 0)
+    assert value(disk.client)[0] == 1

@@ -257,6 +257,7 @@ static const struct field SHOW_FACTS[] = {
 	{"metadata", "metadata", FIELD_PAIRS, TABLE_PLAIN},
 	{"state", "state_text", FIELD_TEXT, TABLE_PLAIN},
 	{"disk", "disk_bytes", FIELD_BYTES, TABLE_PLAIN},
+	{"continued by", "continued_by", FIELD_PAIRS, TABLE_PLAIN},
 };
 
 static const struct field CHECKPOINT_FACTS[] = {
@@ -560,7 +561,8 @@ const struct command COMMAND_SHOW = {
 		"             many steps it is BEHIND the newest version\n"
 		"\nJSON: the daemon's answer as one object: the members of 'list', and profiles, ranks, slots, engines,\n"
 		"scores, tensors, attributes, metadata, waits_for, guards, stride and policy in full. A rank's outcome\n"
-		"is that of its latest update that was averaged or refused, such as applied or nonfinite.\n",
+		"is that of its latest update that was averaged or refused, such as applied or nonfinite.\n"
+		"continued_by (uid or token, and step) says who has last taken over from another user, and after which step.\n",
 	.options = SHOW_OPTIONS,
 	.examples = "  emactl show run42/net\n"
 		    "  emactl show run42/net --tensors | less\n"

@@ -226,6 +226,19 @@ static void title_print(const struct emactl *emactl, const json_t *run)
 	printf("\ncolumn S: c=newest, m=in memory, d=on disk, k=kept on disk, x=damaged, a=quarantined, s=snapshot\n");
 }
 
+static void continued_print(const json_t *answer)
+{
+	static const struct field USER = {"", "continued_by", FIELD_PAIRS, TABLE_PLAIN};
+	char text[128];
+
+	if (!json_is_object(json_object_get(answer, USER.key)))
+		return;
+	field_text(answer, &USER, 0, text, sizeof(text));
+	printf("continued by: ");
+	table_write_safe(stdout, text);
+	putchar('\n');
+}
+
 static int history_print(const struct emactl *emactl, json_t *answer, bool is_brief)
 {
 	json_t *snapshots = json_object_get(answer, "snapshots"), *abandoned = json_object_get(answer, "abandoned_snapshots");
@@ -233,6 +246,7 @@ static int history_print(const struct emactl *emactl, json_t *answer, bool is_br
 	int code;
 
 	title_print(emactl, json_object_get(answer, "run"));
+	continued_print(answer);
 	total_print(answer);
 	code = rows_print(emactl, json_is_false(json_object_get(answer, "loaded")) ? "newest, read from disk" : "in memory",
 	                  json_object_get(answer, "versions"), VERSION_FACTS, COUNT_OF(VERSION_FACTS));
@@ -308,10 +322,11 @@ const struct command COMMAND_HISTORY = {
 		"none), owned (false: the checkpoints are of a previous run), loaded, versions, generations\n"
 		"(state is whole, damaged or aside), generations_left_out, snapshots, snapshots_left_out, changes,\n"
 		"scored (step, model, written_us, bytes, best, best_profiles), disk_bytes, aside_bytes and\n"
-		"marked_bytes as in 'list',\n"
+		"marked_bytes as in 'list', continued_by as in 'show',\n"
 		"abandoned_snapshots (of steps that were lost or rolled back: profile, step, bytes, directory),\n"
 		"run (id, origin; null: there is no current run), archived (id, origin, kind, step, updates, written_us,\n"
-		"archived_us, bytes, marked_bytes, best, snapshot_directories, and model: the name under which it can be read).\n",
+		"archived_us, bytes, marked_bytes, best, snapshot_directories, and model: the name under which it can be read;\n"
+		"handed_over marks the copy that was made before another user continued the run).\n",
 	.options = HISTORY_OPTIONS,
 	.examples = "  emactl history run42/net\n"
 		    "  emactl history run42/net --json | jq -r '.generations[] | select(.state == \"whole\") | .step'\n"

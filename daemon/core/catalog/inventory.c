@@ -209,6 +209,7 @@ int run_summary_make(const struct generation *manifest, struct run_summary *ret_
 		.updates = manifest->updates,
 		.published_us = manifest->published_us,
 		.owner = metadata->owner,
+		.handed_over = metadata->handed_over,
 		.unnamed = metadata->unnamed,
 		.closed = metadata->closed,
 		.refused = metadata->refused,

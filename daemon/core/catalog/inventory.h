@@ -50,6 +50,7 @@ struct run_summary {
 	bool fell_back;
 	uint64_t refused, lost, missed_step, final_step; /* as in facts.h */
 	bool provisional; /* as in facts.h */
+	bool handed_over; /* as in facts.h */
 	bool unnamed;
 	bool closed;   /* its trainers have finished */
 	bool scored;   /* a version of another model, kept for its score */

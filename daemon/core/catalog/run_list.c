@@ -89,7 +89,7 @@ static void longest_mark(struct run_list *runs)
 	struct stored_run *archived = NULL, *overall = NULL;
 
 	for (struct stored_run *run = runs->items; run < runs->items + runs->count; run++) {
-		if (summary_of(run)->unnamed)
+		if (summary_of(run)->unnamed || summary_of(run)->handed_over)
 			continue;
 		if (!overall || summary_of(run)->updates > summary_of(overall)->updates)
 			overall = run;

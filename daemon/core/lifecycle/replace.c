@@ -10,6 +10,7 @@
 #include "daemon/core/catalog/catalog.h"
 #include "daemon/core/catalog/load_note.h"
 #include "daemon/core/catalog/model_list.h"
+#include "daemon/core/lifecycle/handover.h"
 #include "daemon/core/model/average_id.h"
 #include "daemon/core/model/ranks/rank.h"
 #include "daemon/core/state/call_state.h"
@@ -46,8 +47,10 @@ int replace_archive_copy(struct call *call, struct model *model)
 	const struct slot_header *newest = versions_newest(&model->versions);
 	const struct store_job *result = NULL;
 	struct store_job *job;
-	int code = store_result(call, &result);
+	int code = handover_begin(call, model);
 
+	if (!code)
+		code = store_result(call, &result);
 	if (code || model_is_blank(model) || model_awaits_seed(model) || newest->version == model->scored.copied_version)
 		return code;
 	if (result && result->status != 0)

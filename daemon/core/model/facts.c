@@ -57,10 +57,31 @@ void facts_register(struct model_facts *facts, const struct guards *guards, uint
 	facts->coalesces = coalesces;
 	facts->unnamed = unnamed;
 	facts->scored = false; /* a trainer has the model: it is more than a version of another one */
+	facts->handed_over = false;
 	facts->refused = facts->lost = 0;
 	facts_ballot(facts, 0, 0);
 	if (attributes)
 		facts_take_attributes(facts, attributes);
+}
+
+static void options_copy(struct model_facts *to, const struct model_facts *from)
+{
+	to->guards = from->guards;
+	to->stride = from->stride;
+	to->coalesces = from->coalesces;
+	to->unnamed = from->unnamed;
+	to->handed_over = from->handed_over;
+	to->refused = from->refused;
+	to->lost = from->lost;
+	to->attributes = from->attributes;
+}
+
+void facts_swap_options(struct model_facts *facts, struct model_facts *others)
+{
+	const struct model_facts before = *facts;
+
+	options_copy(facts, others);
+	options_copy(others, &before);
 }
 
 void facts_ballot(struct model_facts *facts, uint64_t ballot, uint32_t voters)

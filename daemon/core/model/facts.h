@@ -39,11 +39,14 @@ struct scores;
  *     missed_step    the newest step that was refused, lost or skipped; 0: none, or training has gone back since
  *     final_step     the step at which the trainers of a closed run have finished, pushed or not; 0: they have not said
  *     partial_step   the newest step at which nonfinite=skip-tensor has skipped tensors of this node's shard; 0: none
+ *     continued      another user has continued the run: `continued_by` is the latest, and began after continued_step
+ *     handed_over    it is the copy that was archived before that (lifecycle/handover.h)
  */
 #define NAMED_FACTS(X) X(FLAG, unnamed) X(COUNT, voters) X(NUMBER, ballot) X(NUMBER, trained_since) \
 	X(FLAG, scored) X(NUMBER, origin) X(NUMBER, parent) X(NUMBER, fork_step) X(NUMBER, trained_as) X(COUNT, unseeded) \
 	X(FLAG, closed) X(NUMBER, fallback) X(FLAG, fell_back) X(FLAG, provisional) \
-	X(NUMBER, refused) X(NUMBER, lost) X(NUMBER, missed_step) X(NUMBER, final_step) X(NUMBER, partial_step)
+	X(NUMBER, refused) X(NUMBER, lost) X(NUMBER, missed_step) X(NUMBER, final_step) X(NUMBER, partial_step) \
+	X(FLAG, continued) X(NUMBER, continued_step) X(FLAG, handed_over)
 
 #define FACT_FLAG(name) bool name;
 #define FACT_COUNT(name) uint32_t name;
@@ -57,6 +60,7 @@ struct model_facts {
 	uint64_t average_id;       /* see average_id.h */
 	struct owner owner;        /* the user who made it */
 	struct owner memory_owner; /* for whom its memory counts */
+	struct owner continued_by;
 
 	bool has_step; /* `step` is set: the latest that was averaged, or a stride before the step at which the trainer began again */
 	uint64_t step;
@@ -91,6 +95,9 @@ void facts_train(struct model_facts *facts, uint64_t since);
 /* Takes what a registration asks for. attributes: taken; NULL: those of the model stay. */
 void facts_register(struct model_facts *facts, const struct guards *guards, uint64_t stride, bool coalesces,
                     bool unnamed, char *attributes);
+
+/* Exchanges what facts_register sets. */
+void facts_swap_options(struct model_facts *facts, struct model_facts *others);
 
 /* Sets how many voters must agree to a step, until the next registration. */
 void facts_ballot(struct model_facts *facts, uint64_t ballot, uint32_t voters);

@@ -329,6 +329,9 @@ static int owners_get(struct source *source, struct generation *generation)
 		source->wrong = "owner";
 	generation->facts.owner = owner_get(source, "owner", token && json_is_null(owner) ? token : owner);
 	generation->facts.memory_owner = memory_owner ? owner_get(source, "memory_owner", memory_owner) : generation->facts.owner;
+	if (generation->facts.continued)
+		generation->facts.continued_by =
+			owner_get(source, "continued_by", json_object_get(source->object, "continued_by"));
 	if (!holders)
 		return 0;
 	generation->holders = calloc(count + 1, sizeof *generation->holders);

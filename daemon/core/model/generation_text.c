@@ -69,6 +69,8 @@ static void owners_put(bool *whole, json_t *root, const struct generation *gener
 		put(whole, root, "owner_token", json_string(owner->token));
 	if (memory_owner->uid != owner->uid || strcmp(memory_owner->token, owner->token) != 0)
 		put(whole, root, "memory_owner", owner_value(memory_owner));
+	if (generation->facts.continued)
+		put(whole, root, "continued_by", owner_value(&generation->facts.continued_by));
 	if (!generation->holders)
 		return;
 	holders = json_array();

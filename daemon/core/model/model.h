@@ -66,6 +66,17 @@ struct due {
 	struct model *previous; /* the sibling before it; of a first child the parent */
 };
 
+/* A run's change of hands (lifecycle/handover.h). */
+struct handover {
+	struct model_facts former; /* the options before another user registered; without attributes: nobody has */
+	struct owner user;         /* who is to continue the run after `step` */
+	uint64_t step;
+	uint64_t epoch; /* the first after the latest handover */
+	bool is_copying;
+	int status; /* of the copy, until a request has received it */
+	struct reason error;
+};
+
 struct model {
 	uint64_t id;
 	char name[MODEL_NAME_BYTES_MAX + 1];
@@ -109,6 +120,7 @@ struct model {
 	struct rollback rollback;
 	struct rollback_outcome rolled_back;
 	struct notice notice;
+	struct handover handover;
 	struct eviction eviction;
 	struct recent recent;
 	struct engines engines;

@@ -165,6 +165,7 @@ void model_destroy(struct model *model, const struct host *host)
 	update_finish(&model->update);
 	votes_finish(&model->votes);
 	facts_finish(&model->facts);
+	facts_finish(&model->handover.former);
 	geometry_destroy(model->geometry);
 	manifest_destroy(model->manifest);
 	free(model->described);

@@ -144,6 +144,7 @@ char *report_history(const struct service *service, const char *name, const stru
 	report_put(whole, root, "versions", model ? version_rows(whole, model) : json_array());
 	disk_members(whole, job, root);
 	report_put(whole, root, "changes", model ? change_rows(whole, model) : json_array());
+	report_put(whole, root, "continued_by", model ? report_continued(&model->facts) : json_null());
 	report_runs_members(whole, service, name, root);
 	report_put(whole, root, "scored", report_scored_versions(whole, service, name, model));
 	report_disk_members(whole, service, name, root);

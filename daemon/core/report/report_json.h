@@ -9,7 +9,7 @@
 #include <stdint.h>
 
 #include "daemon/core/common/json_text.h"
-#include "daemon/core/model/owner.h"
+#include "daemon/core/model/facts.h"
 #include "proto/util/lineage.h"
 
 static inline json_t *report_number(uint64_t value)
@@ -62,4 +62,15 @@ static inline void report_put_owner(bool *whole, json_t *row, const char *name, 
 	report_put(whole, row, name, owner->uid >= 0 ? json_integer(owner->uid) : json_null());
 	if (owner->token[0])
 		report_put(whole, row, "owner_token", json_string(owner->token));
+}
+
+/* Who has last continued the run after another user, and from which step; null if nobody has. */
+static inline json_t *report_continued(const struct model_facts *metadata)
+{
+	const struct owner *user = &metadata->continued_by;
+
+	if (!metadata->continued)
+		return json_null();
+	return json_pack("{s:o, s:s*, s:o}", "uid", user->uid >= 0 ? json_integer(user->uid) : json_null(), "token",
+			 user->token[0] ? user->token : NULL, "step", report_number(metadata->continued_step));
 }

@@ -488,6 +488,7 @@ char *report_show(const struct service *service, const struct model *model, bool
 	guards_format(&model->facts.guards, guards, sizeof guards);
 	report_put(whole, root, "guards", json_string(guards));
 	report_put(whole, root, "lineage", report_lineage(&model->facts.lineage));
+	report_put(whole, root, "continued_by", report_continued(&model->facts));
 	report_put(whole, root, "stride", report_number(model->facts.stride));
 	report_put(whole, root, "policy", json_string(model->facts.coalesces ? "coalesce" : "block"));
 	if (tensors)

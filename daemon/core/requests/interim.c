@@ -101,7 +101,7 @@ static struct work_state state_of(const struct service *service, const struct wa
 	/* The wait ends once the holder has renewed its claim or stayed silent, so time itself is progress. */
 	if (!model && claims_are_awaited(service, waiting->progress.base))
 		return (struct work_state){.text = "waiting for another node", .round = service->claims.tick_ms};
-	if (!model || !model_has_memory(model))
+	if (!model || !model_has_memory(model) || model->handover.is_copying)
 		return resources_state(service, waiting->progress.base);
 	if (awaits_updates(waiting, model)) {
 		if (!has_pending(model, waiting->progress.step))

@@ -10,6 +10,7 @@
 #include <string.h>
 
 #include "daemon/core/lifecycle/admit.h"
+#include "daemon/core/lifecycle/handover.h"
 #include "daemon/core/model/memory/saved_state.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/model/profile_change.h"
@@ -225,6 +226,8 @@ int reschedule_handle(struct call *call)
 				  "they change which tensors are kept. Restart training with them, and pass "
 				  "resume=adapt",
 				  model->name);
+	if (!code && rights_holds(call, model, 0))
+		code = handover_begin(call, model);
 	if (!code)
 		code = profiles_want(call, model, profiles, count);
 	free(profiles);

@@ -7,6 +7,7 @@
 #include "daemon/core/common/attributes.h"
 #include "daemon/core/lifecycle/fallback.h"
 #include "daemon/core/lifecycle/growth_orders.h"
+#include "daemon/core/lifecycle/handover.h"
 #include "daemon/core/lifecycle/undo.h"
 #include "daemon/core/model/memory/growth.h"
 #include "daemon/core/model/memory/saved_state.h"
@@ -305,6 +306,9 @@ static int push_take(struct call *call, struct model *model, uint32_t rank, cons
 		                  "invalid request: rank %" PRIu32 " of '%s' sent an update too early. The client "
 		                  "must first send 'attach' (local) or 'claim' (remote)",
 		                  rank, model->name);
+	/* No step is averaged without rank 0, so its user is the one who continues the run. */
+	if (rank == 0 && (push->seeds || push->step > model->facts.step) && (code = handover_begin(call, model)) != 0)
+		return code;
 	if (is_update(model, push)) {
 		model->ranks[rank].trainer.push_count++;
 		if (push->step < model->facts.missed_step) {

@@ -13,6 +13,7 @@
 #include "daemon/core/catalog/model_list.h"
 #include "daemon/core/lifecycle/admit.h"
 #include "daemon/core/lifecycle/fallback.h"
+#include "daemon/core/lifecycle/handover.h"
 #include "daemon/core/lifecycle/loader.h"
 #include "daemon/core/lifecycle/replace.h"
 #include "daemon/core/lifecycle/undo.h"
@@ -203,6 +204,9 @@ static int model_adapt(struct call *call, struct model *model, struct wish *wish
 	/* The averages that a script no longer names are archived. A trainer that only comes back has had that done before. */
 	if (!code && drops && !average_named(call))
 		code = replace_archive_copy(call, model);
+	if (!code && (fits != 0 || profile_compare(wish->profiles, wish->profile_count, model->geometry->profiles,
+						   model->geometry->profile_count, &difference) != 0))
+		code = handover_begin(call, model);
 	if (code)
 		return code;
 	if (fits == 0)
@@ -371,7 +375,11 @@ static int wish_grant(struct call *call, struct wish *wish)
 	if (model->profile_change.geometry && !model->profile_change.manages)
 		return CALL_WAIT;
 	wish_resume(wish, model);
-	code = adapts ? model_adapt(call, model, wish) : match_check(call, model, wish);
+	code = adapts ? 0 : match_check(call, model, wish);
+	if (!code)
+		code = register_check_rewind(call, model, wish);
+	if (!code && adapts)
+		code = model_adapt(call, model, wish);
 	return code ? code : register_join(call, model, wish);
 }
 

@@ -10,6 +10,7 @@
 
 #include "daemon/core/failpoint.h"
 #include "daemon/core/lifecycle/fallback.h"
+#include "daemon/core/lifecycle/handover.h"
 #include "daemon/core/lifecycle/replace.h"
 #include "daemon/core/lifecycle/rollback.h"
 #include "daemon/core/lifecycle/undo.h"
@@ -60,6 +61,17 @@ static bool registration_end(struct service *service, struct model *model, uint3
 	return rank_pending(record, model->stage_count) == 0;
 }
 
+static void owner_tell(const struct service *service, struct model *model)
+{
+	char owner[OWNER_TEXT_BYTES];
+
+	owner_text(&model->facts.owner, owner);
+	notice_add(&model->notice, NOTICE_LOST,
+		   "the stored run belongs to %s, and this job's updates continue it%s. For a run of your own, choose "
+		   "another name",
+		   owner, checkpoint_possible(service) ? "; the owner keeps an archived copy" : "");
+}
+
 static void registration_take(struct call *call, struct model *model, struct wish *wish)
 {
 	struct event about = {
@@ -86,6 +98,10 @@ static void registration_take(struct call *call, struct model *model, struct wis
 		trainer_need(&model->ranks[wish->rank].trainer, call->request->first_step * model->world);
 	average_trained(model);
 	fallback_set(service, model, wish->rank, average_named(call) ? model->facts.fallback : 0);
+	handover_registering(call, model);
+	if (wish->rank == 0 && !average_named(call) && !model_is_blank(model) && owner_is_known(&model->facts.owner) &&
+	    !owner_equal(&holder, &model->facts.owner))
+		owner_tell(service, model);
 	/* Somebody who gives the model a name wants to keep it. */
 	facts_register(&model->facts, &wish->guards, wish->stride, wish->coalesces,
 	               call->request->present & REQUEST_HAS(unnamed) && call->request->unnamed, wish->attributes);
@@ -206,6 +222,10 @@ static bool goes_back(const struct wish *wish)
 /* Finds the version to go back to, if the trainer wants that: 0 when it is at hand, CALL_WAIT, STATUS_ENOVERSION. */
 static int rewind_reach(struct call *call, struct model *model, const struct wish *wish, struct rollback_target *ret_target)
 {
+	const int code = restores(call, model, wish) || rewinds(call, model, wish) ? handover_begin(call, model) : 0;
+
+	if (code)
+		return code;
 	if (wish->rewind == REWIND_ARCHIVE)
 		return wish->rank == 0 && versions_newest(&model->versions) ? replace_archive_copy(call, model) : 0;
 	if (restores(call, model, wish))
@@ -432,6 +452,16 @@ static int register_confirm(struct call *call, struct model *model, const struct
 	return 0;
 }
 
+int register_check_rewind(struct call *call, const struct model *model, const struct wish *wish)
+{
+	const bool is_back = wish->rewind != REWIND_CONTINUE && rewinds(call, model, wish);
+
+	if (!is_back && !restores(call, model, wish))
+		return 0;
+	return rights_check_discard(call, model->name, &model->facts.owner,
+				    is_back ? "rewind=back rolls the EMA back" : "loading saved weights would replace the EMA");
+}
+
 int register_join(struct call *call, struct model *model, struct wish *wish)
 {
 	struct manifest *pieces = wish->manifest;
@@ -443,9 +473,6 @@ int register_join(struct call *call, struct model *model, struct wish *wish)
 	code = wish->resume == RESUME_ADAPT && restores(call, model, wish) ? left_over_forget(call, model, wish->rank) : 0;
 	if (!code)
 		code = parts_fit(call, model, wish);
-	if (!code && ((wish->rewind != REWIND_CONTINUE && rewinds(call, model, wish)) ||
-		      (restores(call, model, wish) && restore_abandons(call, model, wish))))
-		code = rights_check_discard(call, model->name, &model->facts.owner, "rewind=back rolls the EMA back");
 	if (code)
 		return code;
 	/* The plan may be in use by an update of what other ranks had pushed. */

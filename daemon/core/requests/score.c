@@ -2,8 +2,10 @@
  * Scores: what an evaluation says of a version, and whether that version stays on disk.
  */
 #include "daemon/core/lifecycle/fallback.h"
+#include "daemon/core/lifecycle/handover.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/requests/call.h"
+#include "daemon/core/requests/rights.h"
 
 #include <errno.h>
 #include <inttypes.h>
@@ -250,6 +252,9 @@ int score_handle(struct call *call)
 		code = version_check(call, model);
 	if (!code && has_score)
 		code = score_make(call, model, name, &score);
+	/* A job may validate before its first update. */
+	if (!code && has_score && trainer_is_present(&model->ranks[0].trainer) && rights_holds(call, model, 0))
+		code = handover_begin(call, model);
 	if (code)
 		return code;
 	evaluation_note(call, model);

@@ -4,6 +4,7 @@
 #include "daemon/core/catalog/catalog.h"
 #include "daemon/core/catalog/model_list.h"
 #include "daemon/core/lifecycle/fallback.h"
+#include "daemon/core/lifecycle/handover.h"
 #include "daemon/core/model/memory/growth.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/state/service_state.h"
@@ -88,6 +89,7 @@ static void model_process(struct service *service, const struct instant *now, st
 	profiles_complete(service, model);
 	if (model->saved_state.is_stale)
 		saved_state_note(model);
+	handover_sweep(model);
 	scored_sweep(service, now, model);
 	service_update_begin(service, now, model);
 	growth_sweep(service, now, model);

@@ -365,6 +365,8 @@ static int candidate_add(struct candidates *candidates, const struct stored_dire
 
 static enum retention_class class_of(const struct stored_run *run)
 {
+	if (run->directory->summary.handed_over)
+		return RETAINED_PROTECTED;
 	if (run->directory->state == STORED_KNOWN && run->directory->summary.unnamed)
 		return RETAINED_UNNAMED;
 	if (run->kind == RUN_CURRENT || run->is_longest || run->directory->state == STORED_UNREADABLE)

@@ -182,6 +182,8 @@ int client_exchange_on(struct emad_client *client, int connection, const struct 
 		client_answer_finish(&answer);
 	} while (code == 0);
 	patience_end(&patience);
+	if (code == 0 && answer.reply.status == STATUS_ESHUTDOWN)
+		patience_note_shutdown(client, &answer.reply);
 	if (code == 0)
 		*ret_answer = answer;
 	return code;
@@ -209,6 +211,33 @@ int client_exchange_with(struct emad_client *client, const struct neighbour *nei
 	return neighbour_code(code, ret_answer);
 }
 
+/* Whether a job cannot start or load a state without the request. An update never waits for a restart. */
+static bool outlasts_restart(const struct request *request)
+{
+	const enum operation operation = request->operation;
+
+	if (operation == OP_PUSH)
+		return request->step == 0 || request->present & REQUEST_HAS(profile);
+	return operation == OP_SHOW || operation == OP_HISTORY || operation == OP_ROLLBACK ||
+	       operation == OP_UNDO_HOLD || operation == OP_RECOGNIZE || operation == OP_RECOGNIZE_ASIDE;
+}
+
+static int own_exchange(struct emad_client *client, const struct client_message *message, int64_t deadline_ms,
+			struct client_answer *ret_answer, struct reason *reason)
+{
+	struct restart_wait wait = {.client = client, .deadline_ms = deadline_ms};
+	int code;
+
+	do {
+		code = client_exchange_on(client, -1, message, deadline_ms, ret_answer, reason);
+		if (code == 0 && ret_answer->reply.status == STATUS_ESHUTDOWN && outlasts_restart(message->request)) {
+			code = client_answer_code(ret_answer, reason);
+			client_answer_finish(ret_answer);
+		}
+	} while (patience_awaits_restart(&wait, &code, reason));
+	return code;
+}
+
 int client_exchange(struct emad_client *client, const struct client_message *message, int64_t deadline_ms,
 		    struct client_answer *ret_answer, struct reason *reason)
 {
@@ -217,7 +246,7 @@ int client_exchange(struct emad_client *client, const struct client_message *mes
 
 	if (route_find(client, message->request, &neighbour) == ROUTE_NEIGHBOUR)
 		code = client_exchange_with(client, &neighbour, message, deadline_ms, ret_answer, reason);
-	return code == STATUS_EAWAY ? client_exchange_on(client, -1, message, deadline_ms, ret_answer, reason) : code;
+	return code == STATUS_EAWAY ? own_exchange(client, message, deadline_ms, ret_answer, reason) : code;
 }
 
 int client_call(struct emad_client *client, const struct request *request, const void *body, size_t body_bytes,

@@ -94,6 +94,42 @@ int patience_go_on(struct patience *patience, const struct reply *report, struct
 	return code;
 }
 
+void patience_note_shutdown(struct emad_client *client, const struct reply *refusal)
+{
+	pthread_mutex_lock(&client->work_lock);
+	if (refusal->done_bytes != 0 && refusal->done_bytes != client->work.done_bytes)
+		client->work = (struct emad_work){
+			.text = "waiting for the daemon, which saves its EMAs before it restarts or stops",
+			.done_bytes = refusal->done_bytes,
+			.reported_us = wait_now_us(),
+		};
+	pthread_mutex_unlock(&client->work_lock);
+}
+
+bool patience_awaits_restart(struct restart_wait *wait, int *code, struct reason *reason)
+{
+	const int64_t now_ms = wait_now_ms();
+	struct emad_work work;
+
+	if (*code == STATUS_ESHUTDOWN || (*code == STATUS_EAWAY && wait->since_ms != 0)) {
+		if (wait->since_ms == 0)
+			wait->since_ms = now_ms;
+		(void)emad_client_work(wait->client, &work);
+		if ((int64_t)(work.reported_us / 1000) > wait->since_ms) {
+			wait->since_ms = (int64_t)(work.reported_us / 1000);
+			wait->has_reported = true;
+		}
+		if (wait->has_reported && patience_report(&work, reason) != 0)
+			*code = -ECANCELED;
+		else if (wait_between(wait_is_never(wait->deadline_ms) ? wait->since_ms + wait->client->timeout_ms
+								       : wait->deadline_ms))
+			return true;
+	}
+	if (wait->has_reported)
+		(void)patience_report(NULL, NULL);
+	return false;
+}
+
 bool patience_was_suspended(struct patience *patience)
 {
 	if (!patience->is_renewed || wait_left_ms(patience->deadline_ms + WAIT_MARGIN_MS) > 0)

@@ -6,6 +6,7 @@
 #include "client/connection/attach.h"
 #include "client/connection/fork.h"
 #include "client/connection/gather.h"
+#include "client/connection/patience.h"
 #include "client/connection/wait.h"
 #include "client/push/remote.h"
 
@@ -306,6 +307,17 @@ int claim_keep(struct registration *registration, int64_t deadline_ms, struct re
 	return code;
 }
 
+int claim_first(struct registration *registration, int64_t deadline_ms, struct reason *reason)
+{
+	struct restart_wait wait = {.client = registration->client, .deadline_ms = deadline_ms};
+	int code;
+
+	do
+		code = claim_keep(registration, deadline_ms, reason);
+	while (patience_awaits_restart(&wait, &code, reason));
+	return code;
+}
+
 int claim_rewind(struct registration *registration, uint64_t step, int64_t deadline_ms, struct reason *reason)
 {
 	const enum emad_rewind rewind = registration->rewind_later;
@@ -332,9 +344,12 @@ void claim_end(struct registration *registration, bool has_finished)
 {
 	enum { LEAVE_TIMEOUT_MS = 1000 };
 
+	const bool is_attached = registration->claim == ATTACHED && registration->client;
+	/* After a restart no connection ends, and the next daemon would wait for this trainer to come back. */
+	const bool lacks_connection = is_attached && (client_is_remote(registration->client) || !claim_stands(registration));
+
 	/* On this host the end of the connection releases the stages, but it looks the same after a crash. */
-	if (registration->claim == ATTACHED && registration->client &&
-	    (has_finished || registration->has_fallback || client_is_remote(registration->client))) {
+	if (is_attached && (has_finished || registration->has_fallback || lacks_connection)) {
 		struct request request = registration_request(registration, OP_RELEASE);
 		struct client_answer answer;
 		struct reason ignored;
@@ -342,7 +357,7 @@ void claim_end(struct registration *registration, bool has_finished)
 		request_set(&request, finished, has_finished);
 		if (registration->passed_step > registration->average_step)
 			request_set(&request, step, registration->passed_step);
-		if (client_is_remote(registration->client))
+		if (lacks_connection)
 			(void)client_ask(registration->client, &request, wait_deadline(LEAVE_TIMEOUT_MS), NULL, NULL);
 		else if (client_exchange_on(registration->client, registration->connection, &(struct client_message){.request = &request},
 		                            wait_deadline(LEAVE_TIMEOUT_MS), &answer, &ignored) == 0)

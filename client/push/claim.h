@@ -11,6 +11,9 @@
  */
 int claim_keep(struct registration *registration, int64_t deadline_ms, struct reason *reason);
 
+/* The same for a trainer that opens. It waits for the successor of a daemon that is shutting down. */
+int claim_first(struct registration *registration, int64_t deadline_ms, struct reason *reason);
+
 /* Whether the daemon still has the claim, as far as the trainer can tell without asking. */
 bool claim_stands(const struct registration *registration);
 

@@ -371,6 +371,8 @@ int loader_check(const struct service *service, const char *name, struct reason 
 					    "cannot check whether model '%s' is on disk: %.300s. Check the state "
 					    "directory and its disk. The daemon tries again by itself",
 					    name, why);
+	if (service->stopping)
+		return reason_set(reason, STATUS_ESHUTDOWN, "the daemon is shutting down");
 	switch (unloaded.error) {
 	case LOAD_NO_ROOM:
 		return reason_set(reason, STATUS_ELIMIT,

@@ -15,6 +15,7 @@
 #include "daemon/core/lifecycle/loader.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/requests/rights.h"
+#include "daemon/core/store/job.h"
 #include "proto/util/sentence.h"
 
 int call_model(struct call *call, struct model **ret_model)
@@ -131,6 +132,8 @@ static void fail(struct service *service, const struct exchange *exchange, int c
 	reply_set(&reply, error, text_of(reason->text[0] ? reason->text : status_text(code)));
 	if (mismatch)
 		reply_set(&reply, reason, text_of(mismatch));
+	if (code == STATUS_ESHUTDOWN)
+		reply_set(&reply, done_bytes, store_moved_bytes(service));
 	service->host.reply(service->host.context, exchange, &reply, NULL);
 }
 

@@ -103,6 +103,11 @@ int checkpoint_handle(struct call *call)
 			code = check(call, model);
 		if (!code)
 			code = is_written(call, model, call->awaited) ? answer_of(call, model) : CALL_WAIT;
+		/* A job that ends waits for its last snapshot= files with this request, which reports their progress. */
+		if (!code && !model_has_trainer(model) && model->snapshots.writing && !call->expired) {
+			call->waits = model;
+			code = CALL_WAIT;
+		}
 		if (!code) {
 			reply_set(&reply, version, model->checkpoint.version);
 			reply_set(&reply, step, model->checkpoint.step);

@@ -28,9 +28,11 @@ static int (*const handlers[OPERATION_COUNT])(struct call *) = {
 static int shutdown_check(struct call *call)
 {
 	const struct message_operation *operation = &message_operations[call->request->operation];
+	const bool starts_job = call->request->operation == OP_REGISTER && !average_named(call);
+	const bool manages =
+		operation->access == ACCESS_ADMIN || operation->whose == WHOSE_OWN || operation->whose == WHOSE_KNOWN_OWN;
 
-	if (!call->service->stopping || call->retried ||
-	    (operation->access != ACCESS_ADMIN && operation->whose != WHOSE_OWN && operation->whose != WHOSE_KNOWN_OWN))
+	if (!call->service->stopping || call->retried || !(starts_job || manages))
 		return 0;
 	return reason_set(&call->reason, STATUS_ESHUTDOWN, "the daemon is shutting down");
 }

@@ -77,10 +77,13 @@ static void due_note(struct service *service, const struct waiting_request *wait
 		service->waiting_due_ms = waiting->progress.due_ms;
 }
 
-/* Whether such a request goes on waiting when the service stops: only for updates, which are finished. */
-static bool waits_for_updates(enum operation operation)
+/* Whether the shutdown ends a request's wait. Updates and last checkpoints are finished. */
+static bool is_cut_short(const struct call *call, enum operation operation)
 {
-	return message_operations[operation].waits_for == WAITS_FOR_UPDATES;
+	const bool awaits_write = operation == OP_CHECKPOINT && call->waits && model_is_available(call->waits) &&
+				  call->waits->checkpoint.state != CHECKPOINT_GAVE_UP;
+
+	return call->service->stopping && !awaits_write && message_operations[operation].waits_for != WAITS_FOR_UPDATES;
 }
 
 /* Whether one more request of that size may wait, and what it then holds. */
@@ -131,7 +134,7 @@ int waiting_add(struct call *call, const struct protocol *protocol, const struct
 	struct share share;
 	int code;
 
-	if (service->stopping && !waits_for_updates(request->operation))
+	if (is_cut_short(call, request->operation))
 		return reason_set(&call->reason, STATUS_ESHUTDOWN, "the daemon is shutting down");
 	code = share_wait(call, bytes, &share);
 	if (code)
@@ -201,7 +204,7 @@ static void retry(struct service *service, const struct instant *now, struct wai
 		return;
 	if (!waiting->progress.is_paused &&
 	    waiting->protocol->handle(&call, waiting->bytes, waiting->header_bytes) == CALL_WAIT) {
-		bool ends = service->stopping && !waits_for_updates(waiting->operation);
+		bool ends = is_cut_short(&call, waiting->operation);
 		int code = ends ? STATUS_ESHUTDOWN : STATUS_ETIMEOUT;
 
 		if (!call.expired && !ends) {

@@ -9,6 +9,7 @@ from __future__ import annotations
 import atexit
 import contextlib
 import logging
+import math
 import os
 import sys
 import threading
@@ -26,6 +27,7 @@ _log = logging.getLogger("emad")
 _PATIENCE_SECONDS = 1.0  # How long close() waits. A full, read-only or missing disk fails within this time.
 _FIRST_POLL_SECONDS = 0.002
 _POLL_SECONDS = 0.5
+_SETTLE_SECONDS = 10.0
 _ADVICE = "Once the cause is fixed, run 'emactl checkpoint' to save at once"
 # These errors mean that the daemon is gone or is an older release.
 _NO_ANSWER = (Error, OSError, LookupError, ValueError)
@@ -167,13 +169,16 @@ class DiskCheck:
     def _await(self) -> None:
         """Waits as long as the write makes progress, and logs that progress."""
         try:
-            while self._poll():
+            deadline = math.inf
+            while self._poll() and time.monotonic() < deadline:
                 try:
                     self._link.checkpoint(self._name)
                 except (Error, OSError) as error:
                     if unfinished := self._poll():
                         self._warn(unfinished, unfinished["error"] or str(error))
                     return
+                # The EMA is on disk now. What remains, such as a rank that counts as attached, shows no progress.
+                deadline = min(deadline, time.monotonic() + _SETTLE_SECONDS)
                 time.sleep(_FIRST_POLL_SECONDS)
         except (Error, OSError) as error:
             _log.warning(

@@ -46,9 +46,11 @@ class RestartWait:
         while True:
             try:
                 result = without_waiting(read)  # Only the outermost call keeps the deadline.
-            except AWAY:
+            except AWAY as error:
                 if timeout is not None or not _thread.may_wait:
                     raise
+                if isinstance(error, ShutdownError):  # The daemon exits once its last checkpoints stand still.
+                    self.end_outage()
                 deadline = self._deadline = self._deadline or time.monotonic() + self._seconds
                 if time.monotonic() >= deadline:
                     raise

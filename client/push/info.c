@@ -24,6 +24,11 @@ void info_claimed(struct info *info, const struct registration *registration, bo
 	info->reported_count = 0;
 	memcpy(info->facts.report, registration->report, sizeof(info->facts.report));
 	memcpy(info->warning, registration->warning, sizeof(registration->warning));
+	/* The Python package knows this warning by its first words, and then does not speak of a restart. */
+	if (is_again && registration->was_removed && !registration->resumed)
+		snprintf(info->warning, sizeof(info->warning),
+			 "the run was removed while this job was training, so a new EMA starts from the current "
+			 "weights. To remove it for good, stop the job first");
 	pthread_mutex_unlock(&info->lock);
 }
 

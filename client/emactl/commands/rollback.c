@@ -324,7 +324,7 @@ const struct command COMMAND_HISTORY = {
 		"scored (step, model, written_us, bytes, best, best_profiles), disk_bytes, aside_bytes and\n"
 		"marked_bytes as in 'list', continued_by as in 'show',\n"
 		"abandoned_snapshots (of steps that were lost or rolled back: profile, step, bytes, directory),\n"
-		"run (id, origin; null: there is no current run), archived (id, origin, kind, step, updates, written_us,\n"
+		"run (id, origin; null: there is no current run), archived (id or run, origin, kind, step, updates, written_us,\n"
 		"archived_us, bytes, marked_bytes, best, snapshot_directories, and model: the name under which it can be read;\n"
 		"handed_over marks the copy that was made before another user continued the run).\n",
 	.options = HISTORY_OPTIONS,

@@ -245,7 +245,7 @@ bool registration_standing(const struct model *model, const struct request *requ
 	if (request->present & REQUEST_HAS(average_id)) {
 		if (is_new)
 			snprintf(text, capacity,
-			         "the daemon has lost this EMA, probably in a restart: the EMA starts again from "
+			         "the daemon has lost this EMA, in a restart or a removal: the EMA starts again from "
 			         "the weights of the next update");
 		else
 			snprintf(text, capacity, "the trainer has reconnected: the EMA resumes from step %" PRIu64,

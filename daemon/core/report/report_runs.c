@@ -97,6 +97,7 @@ static json_t *archived_row(bool *whole, const struct service *service, const st
 	json_t *row = json_object();
 
 	report_put(whole, row, "id", id_value(summary->run.id));
+	report_put(whole, row, "run", id_value(summary->run.id)); /* as the option and the other commands call it */
 	report_put(whole, row, "origin", id_value(summary->run.origin));
 	report_put(whole, row, "lineage", report_lineage(&summary->lineage));
 	report_put(whole, row, "kind", json_string(run->kind == RUN_ABANDONED ? "abandoned" : "run"));

@@ -176,7 +176,7 @@ START_TEST(an_average_that_was_lost_starts_anew_beside_that_of_yesterday)
 		ck_assert_float_eq(fake_average(&host, "net", NULL), 100);
 		answer = join_again(trainer, step - 1);
 		ck_assert(!answer->reply.resumed);
-		says(answer->report, "the daemon has lost this EMA, probably in a restart: the EMA starts again from "
+		says(answer->report, "the daemon has lost this EMA, in a restart or a removal: the EMA starts again from "
 		                     "the weights of the next update");
 		ck_assert_uint_eq(trainer->average_id, id);
 		ck_assert_str_eq(push(trainer, step, 1), "started");

@@ -1,0 +1,159 @@
+# ruff: noqa: F811
+"""A job that continues another user's run leaves that user a copy, and a job that is refused changes nothing."""
+
+import contextlib
+import copy
+import errno
+import subprocess
+
+import emad
+import numpy as np
+import pytest
+from test_rights import owners  # noqa: F401
+from users import ALICE, BOB, as_user, needs_root
+
+pytestmark = [needs_root, pytest.mark.filterwarnings("ignore::emad.EmadWarning")]
+
+PROFILES = {"ema": "constant:decay=0"}
+
+
+def weights(value):
+    return {"w": np.full(4, value, np.float32)}
+
+
+def train(owners, who, steps, profiles=PROFILES, **options):
+    """Each step is better than those before it."""
+    with owners.client(who) as client:
+        with client.trainer("net", weights(0), profiles=profiles, attributes={"by": who}, **options) as trainer:
+            for step in steps:
+                trainer.push(step, weights(step), wait=True)
+                with client.view("net") as view:
+                    view.score(loss=-step)
+        client.checkpoint("net")
+
+
+def copies(owners):
+    """The last value, the best one, and the attributes of each archived run, oldest first."""
+    found = []
+    with owners.client("alice") as client:
+        for row in reversed(client.history("net")["archived"]):
+            with client.view("net", run=row["id"]) as last, client.view("net", run=row["id"], best="loss") as best:
+                found.append((last["w"][0], best["w"][0], client.show(row["model"])["attributes"]["by"]))
+    return found
+
+
+def described(owners):
+    with owners.client("alice") as client:
+        shown, history = client.show("net"), client.history("net")
+    keys = "step", "attributes", "guards", "stride", "policy", "continued_by"
+    return [shown[key] for key in keys], [row["specification"] for row in shown["profiles"]], history["archived"]
+
+
+@pytest.mark.parametrize("place", ["memory", "disk"])
+@pytest.mark.parametrize(
+    ("who", "options"),
+    [
+        ("bob", {}),
+        ("token", {}),
+        ("root", {}),
+        ("bob", {"resume": "adapt", "profiles": {"ema": "constant:decay=0.5"}}),
+        ("bob", {"rewind": "archive"}),
+        ("bob", {"rewind": "continue", "start_step": 1}),
+    ],
+)
+def test_each_change_of_user_leaves_one_copy(owners, emactl, place, who, options):
+    train(owners, "alice", [1, 2])
+    if place == "disk":
+        owners.restart()
+    with pytest.warns(emad.DaemonWarning, match=f"uid {ALICE}"):
+        train(owners, who, [3, 4], **options)
+    assert copies(owners) == [(2, 2, "alice")]
+    user = {"bob": {"uid": BOB}, "root": {"uid": 0}, "token": {"uid": None, "token": "bob"}}[who]
+    if place == "disk":
+        owners.restart()
+    with owners.client("alice") as client:
+        assert client.show("net")["continued_by"] == client.history("net")["continued_by"] == {**user, "step": 2}
+    for command in ("show", "history"):
+        text = subprocess.check_output([emactl, "-s", owners.daemon.url, command, "net"], text=True)
+        assert any("continued by" in line and "step=2" in line for line in text.splitlines())
+    train(owners, who, [5], resume="adapt")
+    assert len(copies(owners)) == 1
+    train(owners, "alice", [6])
+    assert copies(owners) == [(2, 2, "alice"), (5, 5, who)]
+
+
+def test_further_ranks_make_no_copy(owners):
+    def pieces(rank):
+        return {"w": emad.Piece((8,), (4 * rank,))}
+
+    for users, step, count in ((("alice", "bob"), 1, 0), (("bob", "bob"), 3, 1), (("bob", "alice"), 5, 1)):
+        with contextlib.ExitStack() as stack:
+            trainers = []
+            for rank, who in enumerate(users):
+                with as_user({"alice": ALICE, "bob": BOB}[who]):
+                    client = stack.enter_context(emad.Client(owners.daemon.url))
+                    trainers.append(client.trainer("net", weights(0), rank=rank, world=2, pieces=pieces(rank)))
+            for one in (step, step + 1):
+                for trainer in trainers:
+                    trainer.push(one, weights(one))
+                assert trainers[0].flush().step == one
+            assert len(client.history("net")["archived"]) == count
+
+
+def test_the_default_limits_spare_the_copy(owners):
+    train(owners, "alice", [1])
+    train(owners, "bob", [2])
+    for steps in ([1, 2, 3], [1], [1]):
+        train(owners, "alice", steps, resume="never")
+    with owners.daemon.configuration.open("a") as file:
+        file.write("[checkpoint]\nunnamed-max=1\n")
+    owners.restart()
+    with owners.client("alice") as client:
+        client.list()
+    owners.daemon.said(r"deleting .*\(unnamed-max=\)")
+    assert copies(owners)[0] == (1, 1, "alice")
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"resume": "adapt", "rewind": "restore", "start_step": 2},
+        {"resume": "adapt", "rewind": "back", "start_step": 1},
+        {"resume": "never"},
+    ],
+)
+def test_a_refused_trainer_changes_nothing(owners, options):
+    train(owners, "alice", [1, 2])
+    before = described(owners)
+    with pytest.raises(emad.SystemCallError) as refusal:
+        train(owners, "bob", [3], {"ema": "constant:decay=0.5"}, **options)
+    assert refusal.value.errno == errno.EACCES and described(owners) == before
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("start", ["scratch", "last state", "earlier state", "earlier weights"])
+def test_a_refused_job_changes_nothing(owners, start):
+    pytest.importorskip("torch")
+    from ema_classes import Training
+
+    with owners.client("root"):  # The first job imports modules, which another user may not be able to read.
+        Training("ModelEMA", url=owners.daemon.url).train(1).ema.close()
+    saved = {}
+    with owners.client("alice") as client:
+        job = Training("ModelEMA", client=client, name="net", attributes={"by": "alice"})
+        for when in ("earlier", "last"):
+            job.train(2).ema.flush()
+            client.checkpoint("net")
+            saved[when] = copy.deepcopy((job.model.state_dict(), job.optimizer.state_dict(), job.saved()))
+    before = described(owners)
+    options = {"schedule": "constant:decay=0.5", "attributes": {"by": "bob"}, "guards": "nonfinite=skip-tensor"}
+    with owners.client("bob") as client, pytest.raises(emad.SystemCallError) as refusal:
+        job = Training("ModelEMA", 1, client=client, name="net", **options)
+        if start != "scratch":
+            model, optimizer, state = saved[start.split()[0]]
+            job.model.load_state_dict(model)
+            job.optimizer.load_state_dict(optimizer)
+            if start.endswith("state"):
+                job.ema.load_state_dict(state)
+        job.train(1)
+    assert refusal.value.errno == errno.EACCES and described(owners) == before

@@ -13,7 +13,7 @@ import emad
 import numpy as np
 import pytest
 from c_ranks import Job, host  # noqa: F401
-from conftest import SUPPORT, WAIT_SECONDS
+from conftest import SUPPORT, WAIT_SECONDS, sampled
 from emad._base import on_disk
 from warm_python import warm_python
 
@@ -185,14 +185,17 @@ def play_c(service, host, call, moment, is_last, **options):
 
 
 CALLS = [*((play_python, call) for call in PYTHON_CALLS), *((play_c, call) for call in C_CALLS)]
+CASES = [
+    (*call, *when, is_last)
+    for call in CALLS
+    for when in (*((moment, "kept") for moment in MOMENTS), ("into", "lost"))
+    for is_last in (False, True)
+]
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("is_last", [False, True])
-@pytest.mark.parametrize(
-    ("moment", "service"), [*((moment, "kept") for moment in MOMENTS), ("into", "lost")], indirect=["service"]
-)
-@pytest.mark.parametrize(("play", "call"), CALLS)
+@pytest.mark.sweep
+@pytest.mark.parametrize(("play", "call", "moment", "service", "is_last"), sampled(CASES, 24), indirect=["service"])
 def test_a_job_outlasts_a_slow_shutdown(service, host, play, call, moment, is_last):
     play(service, host, call, moment, is_last)
     if moment == "after" or call != "close":

@@ -2,6 +2,7 @@
 
 `make check` plays two fixed episodes; `make soak` plays all, and new ones for SOAK_SECONDS. A failure prints the episode's number and its
 operations; EMAD_TEST_EPISODE=NUMBER plays that one again. Those with even numbers train through ModelEMA.
+All but those of EPISODES also have a second user (support/life_cycle_colleague.py).
 """
 
 import contextlib
@@ -17,6 +18,7 @@ import life_cycle_readers as readers
 import pytest
 from conftest import chance
 from life_cycle import NAMES, Episode
+from life_cycle_colleague import with_colleague
 from life_cycle_jobs import JobEpisode
 from state_files import stored_weights
 
@@ -63,16 +65,15 @@ def episode_numbers():
         return
     drawn, seconds = chance(), float(os.environ.get("EMAD_SOAK_SECONDS", "0"))
     end = time.monotonic() + seconds
-    yield from EPISODES if seconds else EPISODES[:2]
+    yield from (*EPISODES, 5, 6) if seconds else EPISODES[:2]
     while seconds >= SEARCH_SECONDS_MIN and time.monotonic() < end:
         yield drawn.randrange(1 << 32)
 
 
 def test_nothing_is_lost_that_nobody_asked_to_delete(tmp_path):
     for number in episode_numbers():
-        with (JobEpisode if number % 2 == 0 and find_spec("torch") else Episode)(
-            tmp_path / "episode", number
-        ) as episode:
+        kind = JobEpisode if number % 2 == 0 and find_spec("torch") else Episode
+        with (kind if number in EPISODES else with_colleague(kind))(tmp_path / "episode", number) as episode:
             play(episode)
         shutil.rmtree(tmp_path / "episode")
         print(f"episode {number} has passed")
@@ -82,6 +83,14 @@ def do(episode, *operations):
     episode.can_interrupt = False
     for operation in operations:
         assert episode.attempt(operation, "net"), operation
+
+
+@pytest.mark.long
+def test_a_second_user_costs_the_first_no_result(tmp_path):
+    with with_colleague(Episode)(tmp_path / "episode", 1) as episode:
+        do(episode, *["start", "train", "score", "end_trainer"] * 3)
+        do(episode, "colleague_is_refused", "colleague_continues", "colleague_sweeps")
+        play(episode)
 
 
 def test_a_run_that_a_power_failure_has_left_staged_is_listed_in_its_order(tmp_path):

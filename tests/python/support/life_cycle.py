@@ -184,6 +184,15 @@ class Episode:
         """With models-max=4, places must be left for reading, and for a replaced run that an evaluator still holds."""
         require(len({name, *self.trainers, *self.evaluations}) <= 2)
 
+    def require_archivable(self, name, version=None):
+        """A resume from this version, or from any, must not abandon steps that a full disk has not taken.
+
+        It would give them up, which test_full_disk_jobs.py checks.
+        """
+        run = self.names[name].current
+        if self.is_full and run and not (version and run.newest in version.past):
+            require(run.written_step >= run.newest.step and not run.unwritten_scores)
+
     def register(self, name, weights, profiles, seed=None, **options):
         """Opens a trainer, which may give its own saved EMA back. Returns whether the script was told of an archived run."""
         self.require_room(name)
@@ -233,6 +242,7 @@ class Episode:
         choices = [version for version in versions if version.updates and list(version.values) == run.profiles]
         require(choices)
         saved = self.random.choice(choices[-8:])
+        self.require_archivable(name, saved)
         self.note(f"step {saved.step}")
         is_told = self.register(name, self.weights(), run.profiles, saved, rewind="restore", start_step=saved.step)
         newest = run.newest
@@ -259,6 +269,7 @@ class Episode:
             )
 
         self.idle_run(name)
+        self.require_archivable(name)
         self.go_back(name, register)
 
     def change_profiles(self, name):
@@ -572,9 +583,13 @@ class Episode:
         # A limit of bytes never takes the last run that it counts.
         require(len(ids) > 1)
         self.shut_down()
-        self.cut_power()
         size = min(path.stat().st_size for path in self.state.rglob("*.safetensors"))
         limit = self.random.randrange(1, len(ids) * size) if setting.endswith("max") else "1ms"
+        checks.limit_followed_the_rules(self, setting, self.run_with_limit(setting, limit))
+
+    def run_with_limit(self, setting, limit):
+        """Starts from a daemon that has shut down. Returns the log of the one with the limit."""
+        self.cut_power()
         self.note(f"{setting}={limit}")
         self.daemon.configuration.write_text(f"{self.settings}{setting}={limit}\n")
         self.daemon.start()
@@ -583,4 +598,4 @@ class Episode:
         log = self.daemon.log()[self.daemon.log_begin :]
         self.daemon.configuration.write_text(self.settings)
         self.daemon.start()
-        checks.limit_followed_the_rules(self, setting, log)
+        return log

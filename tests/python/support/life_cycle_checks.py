@@ -145,6 +145,8 @@ def listed(episode, name):
             f"{name}: run {id_of(episode, run)} is {row['id']} now"
         )
         assert row.get("kind", "run") == reference.kind_of(run), f"{name}: {row} is of another kind"
+        run.is_spared = row.get("handed_over", False)
+        assert run.is_spared or not run.is_owners_copy, f"{name}: the limits do not spare {row}"
     assert len({id_of(episode, run) for run in reference.runs}) == len(reference.runs), f"{name}: two runs have one id"
     return history
 
@@ -401,13 +403,13 @@ def deletable(episode):
     """What the default limits may delete, as (priority, name, run). Lower priorities go first (rule 1)."""
     for name, reference in episode.names.items():
         for run in reference.runs:
-            if run.marks or not run.newest.updates:
+            if run.marks or run.is_spared or not run.newest.updates:
                 continue
             if name == "unnamed":
                 yield (0, 0), name, run
             elif reference.kind_of(run) == "abandoned":
                 # They are spared while no run of the name is longer: the resume may have been a mistake.
-                if any(other.newest.updates > run.newest.updates for other in reference.archived):
+                if any(other.newest.updates > run.newest.updates for other in reference.archived if not other.is_spared):
                     yield (1, 0), name, run
             elif run is not reference.current and run not in reference.longest_archived():
                 yield (2, run.newest.updates), name, run
@@ -439,7 +441,7 @@ def limit_followed_the_rules(episode, setting, log):
         ]
         longest = set(reference.longest_archived())
         if name != "unnamed" and (
-            reference.current in missing + trimmed or (longest and longest <= set(missing + trimmed))
+            any(run is reference.current or run.is_spared for run in missing + trimmed) or (longest and longest <= set(missing + trimmed))
         ):
             assert setting.startswith("ended"), f"{setting} has taken the current or the longest archived run of {name}"
             has_taken_protected = True

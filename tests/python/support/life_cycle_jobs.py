@@ -40,6 +40,7 @@ class Saved:
         job.ema.load_state_dict(copy.deepcopy(self.state))
         if job.is_final:
             job.ema.flush()
+        job.check_name()
 
 
 class Died(BaseException):
@@ -62,7 +63,7 @@ class Job:
         schedules = {name: f"constant:decay={DECAYS[name]}" for name in profiles if name in DECAYS}
         options.update(schedule=schedules.pop("ema"), profiles=schedules or None, optimizer=self.optimizer)
         self.ema = emad.torch.ModelEMA(self.model, posthoc=3, every=1, name=name, client=client, **options)
-        self.is_final = is_final
+        self.client, self.name, self.is_final = client, name, is_final
         if is_final:
             self.ema._engine.resumer.keep_changes()
 
@@ -76,6 +77,16 @@ class Job:
             write()
         self.ema.update(self.model)
         self.ema.flush()
+        self.check_name()
+
+    def check_name(self):
+        """A job that a full disk has sent to another name counts as refused: its own name must be as it was."""
+        if self.ema.name != self.name:
+            self.close()
+            self.client.remove(self.ema.name)
+            error = emad.Error(f"the job has moved to {self.ema.name}")
+            error.code = -errno.ENOSPC
+            raise error
 
     def close(self):
         with heard(), contextlib.suppress(emad.Error):
@@ -276,6 +287,7 @@ class JobEpisode(Episode):
     def loading(self, name, saved, profiles):
         """Yields a job that is to load a saved state, its warnings, and the run that the state belongs in."""
         version, run = saved.version, self.names[name].nearest_run(saved.version, saved.origin, saved.writer)
+        self.require_archivable(name, version)
         steps = self.random.choice([None, version.step])
         with (
             self.job(name, version.weights, profiles, steps, saved.load_into) as (job, warned),
@@ -432,6 +444,7 @@ class JobEpisode(Episode):
 
     def resume_by_name(self, name, weights, profiles, steps):
         """A job without a state, by the table in the guide to resuming. It warns unless it has the EMA of its very weights, and no fresh optimizer."""
+        self.require_archivable(name)
         reference, current = self.names[name], self.names[name].current
         is_trained = current and current.newest.updates
         is_initial = is_trained and not current.versions[0].updates and current.versions[0].has("ema", weights)

@@ -118,6 +118,10 @@ class Run:
     """The version of which a copy was archived last."""
     is_remnant: bool = False
     """Only its marked checkpoints are left, and it has not been current since. They have the scores of their time."""
+    is_owners_copy: bool = False
+    """It was archived before another user continued the run, and has not been current since."""
+    is_spared: bool = False
+    """By the default limits. An owner's copy is; after a restore it may remain so until it has had a trainer."""
     is_ordered: bool = True
     """Whether its place among the archived runs is specified."""
 
@@ -338,7 +342,7 @@ class Name:
         """The snapshot= files that two branches have in common follow the current one."""
         self.archived.remove(run)
         replaced, self.current = self.current, run
-        run.is_ordered = True
+        run.is_ordered, run.is_owners_copy = True, False
         if replaced is not None and replaced.origin is run.origin:
             common = (
                 replaced.snapshots & set(run.versions) & set(replaced.versions)
@@ -365,5 +369,5 @@ class Name:
 
     def longest_archived(self) -> list[Run]:
         """One of these survives the default limits (rule 1). Abandoned steps are not a run."""
-        runs = [run for run in self.archived if self.kind_of(run) == "run"]
+        runs = [run for run in self.archived if self.kind_of(run) == "run" and not run.is_spared]
         return [run for run in runs if run.newest.updates == max(other.newest.updates for other in runs)]

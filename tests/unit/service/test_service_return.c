@@ -261,12 +261,13 @@ START_TEST(a_model_that_cannot_be_read_is_sought_again_and_others_begin)
 	(void)refused(fake_trainer_register(&trainer), JOB_FIND);
 	/* The model's owner cannot be read: only an administrator may replace it. */
 	trainer.resume = "never";
-	host.uid = 1001;
+	host.uid++;
 	host.refused = 1U << ACCESS_ADMIN;
 	number = fake_trainer_register(&trainer);
 	disk_refuse(JOB_FIND);
 	fake_host_expect(&host, number, -EACCES);
 	trainer.resume = NULL;
+	host.uid--;
 	host.refused = 0;
 	number = fake_trainer_register(&trainer);
 	disk_seek();

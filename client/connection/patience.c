@@ -114,7 +114,9 @@ bool patience_awaits_restart(struct restart_wait *wait, int *code, struct reason
 	if (*code == STATUS_ESHUTDOWN || (*code == STATUS_EAWAY && wait->since_ms != 0)) {
 		if (wait->since_ms == 0)
 			wait->since_ms = now_ms;
-		(void)emad_client_work(wait->client, &work);
+		pthread_mutex_lock(&wait->client->work_lock);
+		work = wait->client->work;
+		pthread_mutex_unlock(&wait->client->work_lock);
 		if ((int64_t)(work.reported_us / 1000) > wait->since_ms) {
 			wait->since_ms = (int64_t)(work.reported_us / 1000);
 			wait->has_reported = true;

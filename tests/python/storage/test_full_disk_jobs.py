@@ -69,7 +69,9 @@ def test_a_resume_gives_up_the_steps_that_it_abandons(disk, client, kind, is_wri
     disk.leave(20)
     assert disk.client.checkpoint(NAME) == 8
     job.ema.close()
-    assert [row["step"] for row in disk.client.history(NAME)["archived"] if row["step"] > 4] == [5] * (is_written_at > 4)
+    assert [row["step"] for row in disk.client.history(NAME)["archived"] if row["step"] > 4] == [5] * (
+        is_written_at > 4
+    )
 
 
 def test_a_resume_by_the_weights_goes_back_too(disk, client):

@@ -409,7 +409,9 @@ def deletable(episode):
                 yield (0, 0), name, run
             elif reference.kind_of(run) == "abandoned":
                 # They are spared while no run of the name is longer: the resume may have been a mistake.
-                if any(other.newest.updates > run.newest.updates for other in reference.archived if not other.is_spared):
+                if any(
+                    other.newest.updates > run.newest.updates for other in reference.archived if not other.is_spared
+                ):
                     yield (1, 0), name, run
             elif run is not reference.current and run not in reference.longest_archived():
                 yield (2, run.newest.updates), name, run
@@ -441,7 +443,8 @@ def limit_followed_the_rules(episode, setting, log):
         ]
         longest = set(reference.longest_archived())
         if name != "unnamed" and (
-            any(run is reference.current or run.is_spared for run in missing + trimmed) or (longest and longest <= set(missing + trimmed))
+            any(run is reference.current or run.is_spared for run in missing + trimmed)
+            or (longest and longest <= set(missing + trimmed))
         ):
             assert setting.startswith("ended"), f"{setting} has taken the current or the longest archived run of {name}"
             has_taken_protected = True

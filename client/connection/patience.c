@@ -124,7 +124,7 @@ bool patience_awaits_restart(struct restart_wait *wait, int *code, struct reason
 		if (wait->has_reported && patience_report(&work, reason) != 0)
 			*code = -ECANCELED;
 		else if (wait_between(wait_is_never(wait->deadline_ms) ? wait->since_ms + wait->client->timeout_ms
-								       : wait->deadline_ms))
+								       : wait->deadline_ms - WAIT_MARGIN_MS))
 			return true;
 	}
 	if (wait->has_reported)

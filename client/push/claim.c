@@ -343,10 +343,10 @@ int claim_rewind(struct registration *registration, uint64_t step, int64_t deadl
 void claim_end(struct registration *registration, bool has_finished)
 {
 	enum { LEAVE_TIMEOUT_MS = 1000 };
-
 	const bool is_attached = registration->claim == ATTACHED && registration->client;
 	/* After a restart no connection ends, and the next daemon would wait for this trainer to come back. */
-	const bool lacks_connection = is_attached && (client_is_remote(registration->client) || !claim_stands(registration));
+	const bool lacks_connection =
+		is_attached && (client_is_remote(registration->client) || !claim_stands(registration));
 
 	/* On this host the end of the connection releases the stages, but it looks the same after a crash. */
 	if (is_attached && (has_finished || registration->has_fallback || lacks_connection)) {

@@ -410,13 +410,18 @@ START_TEST(finishes_what_was_accepted_and_refuses_what_is_new)
 	role_model_init(&model, 10, 0, 1);
 	if (hang(&trainer)) {
 		uint64_t applied = page.all[0].applied;
+		int code;
 
 		kill(harness.pid, SIGTERM);
 		ck_assert_int_ge(harness_report_wait(&harness, "STOPPING=1", TIMEOUT_MS), 0);
 		for (int i = 0; i < 3; i++)
 			ck_assert_int_ge(harness_report_wait(&harness, "EXTEND_TIMEOUT_USEC=", TIMEOUT_MS), 0);
-		ck_assert_int_eq(emad_trainer_open(client, "new", model.tensors, ROLE_TENSOR_COUNT, NULL, &other),
-		                 EMAD_ESHUTDOWN);
+		/* It waits for the next daemon until its timeout, in which a busy machine may not answer at all. */
+		do
+			code = emad_trainer_open(client, "new", model.tensors, ROLE_TENSOR_COUNT,
+			                         &(struct emad_trainer_options){.timeout_ms = 100}, &other);
+		while (code == EMAD_ETIMEOUT);
+		ck_assert_int_eq(code, EMAD_ESHUTDOWN);
 		process_thread_release(hanging);
 		hanging = 0;
 		ends_with(0);

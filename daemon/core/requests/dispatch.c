@@ -29,8 +29,8 @@ static int shutdown_check(struct call *call)
 {
 	const struct message_operation *operation = &message_operations[call->request->operation];
 	const bool starts_job = call->request->operation == OP_REGISTER && !average_named(call);
-	const bool manages =
-		operation->access == ACCESS_ADMIN || operation->whose == WHOSE_OWN || operation->whose == WHOSE_KNOWN_OWN;
+	const bool manages = operation->access == ACCESS_ADMIN || operation->whose == WHOSE_OWN ||
+			     operation->whose == WHOSE_KNOWN_OWN;
 
 	if (!call->service->stopping || call->retried || !(starts_job || manages))
 		return 0;

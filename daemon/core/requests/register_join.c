@@ -248,7 +248,7 @@ static void abandonment_tell(const struct service *service, struct model *model,
 
 	if (model->checkpoint.failure_count > 0 && stored_step < last_step)
 		notice_add(&model->notice, NOTICE_LOST,
-		           "the rolled-back steps %" PRIu64 " to %" PRIu64 " are not archived: the disk has no room for them",
+		           "the rolled-back steps %" PRIu64 " to %" PRIu64 " are not archived: the disk is full",
 		           stored_step + 1, last_step);
 	else if (archived_id != 0)
 		notice_add(&model->notice, NOTICE_ARCHIVED,
@@ -459,7 +459,8 @@ int register_check_rewind(struct call *call, const struct model *model, const st
 	if (!is_back && !restores(call, model, wish))
 		return 0;
 	return rights_check_discard(call, model->name, &model->facts.owner,
-				    is_back ? "rewind=back rolls the EMA back" : "loading saved weights would replace the EMA");
+				    is_back ? "rewind=back rolls the EMA back"
+					    : "loading saved weights would replace the EMA");
 }
 
 int register_join(struct call *call, struct model *model, struct wish *wish)

@@ -99,6 +99,7 @@ def test_the_script_finishes_and_the_run_keeps_its_results(tmp_path, kind, scrip
     for size, outcome in outcomes.items():
         assert outcome or size < finishes_from, size
         if outcome and kind != "posthoc":
-            assert outcome.has_last or size < 6, size
+            # At 6, a script that overwrites leaves room for two versions, and the stored best is not given up.
+            assert outcome.has_last or size < 6 + (script == "overwrites"), size
         if is_whole_from and size >= is_whole_from:
             assert outcome.best_count == len(BEST_STEPS[kind]) and outcome.has_last, size

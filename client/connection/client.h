@@ -46,6 +46,7 @@ struct emad_client {
 
 	pthread_mutex_t work_lock;
 	struct emad_work work; /* guarded by work_lock; the daemon's latest progress report */
+	char work_warning[256]; /* guarded by work_lock; what that report warns its trainer of, until that takes it */
 	LIST_HEAD(, route_pin) pins; /* guarded by work_lock; borrowed */
 	struct route_source source;  /* guarded by work_lock */
 };

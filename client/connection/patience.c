@@ -8,6 +8,7 @@
 
 #include <errno.h>
 #include <stdio.h>
+#include <string.h>
 
 /* By thread, so that the library's own threads never call into the program, which may be exiting. */
 static _Thread_local emad_work_report *thread_report;
@@ -84,6 +85,8 @@ int patience_go_on(struct patience *patience, const struct reply *report, struct
 		 model.count ? ": " : "", (int)report->work.count, report->work.bytes);
 	pthread_mutex_lock(&client->work_lock);
 	client->work = work;
+	snprintf(client->work_warning, sizeof(client->work_warning), "%.*s", (int)report->warning.count,
+		 report->warning.count ? report->warning.bytes : "");
 	pthread_mutex_unlock(&client->work_lock);
 	patience->has_reported = true;
 	code = patience_report(&work, reason);
@@ -130,6 +133,19 @@ bool patience_awaits_restart(struct restart_wait *wait, int *code, struct reason
 	if (wait->has_reported)
 		(void)patience_report(NULL, NULL);
 	return false;
+}
+
+void patience_warning_take(struct emad_client *client, const char *model, char *text, size_t capacity)
+{
+	const size_t count = strlen(model);
+
+	pthread_mutex_lock(&client->work_lock);
+	if (client->work_warning[0] && strncmp(client->work.text, model, count) == 0 &&
+	    client->work.text[count] == ':') {
+		snprintf(text, capacity, "%s", client->work_warning);
+		client->work_warning[0] = '\0';
+	}
+	pthread_mutex_unlock(&client->work_lock);
 }
 
 bool patience_was_suspended(struct patience *patience)

@@ -29,6 +29,9 @@ void patience_begin(struct patience *patience, struct emad_client *client, const
 /* Takes note of a progress report, and prepares the next request. -ECANCELED as patience_report. */
 int patience_go_on(struct patience *patience, const struct reply *report, struct reason *reason);
 
+/* Moves the warning of the latest progress report into text, if it has one about that model. */
+void patience_warning_take(struct emad_client *client, const char *model, char *text, size_t capacity);
+
 /*
  * After a timeout: whether this process has slept through the deadline, as a suspended batch job does. Its daemon was
  * probably suspended with it, so a request without a deadline of the caller's gets the client's timeout anew.

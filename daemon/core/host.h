@@ -38,6 +38,7 @@ enum order_kind {
 	ORDER_STAGES,        /* the stages of one rank */
 	ORDER_PROFILE_SLOTS, /* slots for other profiles, for a model that has slots */
 	ORDER_ROLLBACK_SLOT, /* a slot for a checkpoint that has other profiles than the model */
+	ORDER_EXTRA_SLOT,    /* one more slot like the model's others */
 	ORDER_FILL,          /* memory[0] exists, and the part that this order calls its hole gets memory */
 };
 
@@ -45,13 +46,14 @@ enum order_kind {
 struct segment_order {
 	enum order_kind kind;
 	uint64_t model; /* the model's id */
-	uint64_t epoch; /* of the registration that the stages are for */
-	uint32_t rank;
+	uint64_t epoch; /* of the registration that the stages are for; for an extra slot, the identity of slot 0 */
+	uint32_t rank;  /* of the stages, or the index of an extra slot */
 	uint32_t count;
 	struct memory memory[SLOT_COUNT_MAX + 1]; /* the core gives bytes and segment, the host makes the rest */
 	char label[64];                           /* for /proc/PID/maps */
 	int status;                               /* 0: all segments were made; else none was */
 	uint64_t first_step_bytes; /* what the trainer needs besides, in the same control group, for its first step */
+	bool is_optional;          /* it is refused unless a quarter of the memory stays available */
 	uint64_t lacking_bytes;                   /* with STATUS_EMEMORY: how much more memory would have been enough */
 	struct reason reason;                     /* with status 0: why the next daemon will not find the segments */
 	LIST_ENTRY(segment_order) link;           /* while it waits for evictions */

@@ -128,4 +128,4 @@ groups:
           severity: info
         annotations:
           summary: "readers held versions for longer than lease-min, and updates needed their memory"
-          description: "More slots= let them hold it longer."
+          description: "More memory for the daemon lets them hold it longer."

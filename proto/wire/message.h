@@ -139,7 +139,8 @@ struct text_list {
 	X(TEXT, report, "tensors that a registration averages, copies, freezes and drops; those that are new or gone")           \
 	X(TEXT, warning, "what is probably a mistake in a registration, why a scored version does not stay on disk, or, to " \
 	  "a push: who else asks for the trainer's name, that checkpoints have failed twice in a row (with the "  \
-	  "last step on disk and the cause), or that they work again; each is said once")                         \
+	  "last step on disk and the cause), or that they work again; to a push, a flush and their progress "  \
+	  "reports: that updates wait for readers; each is said once")                                           \
 	X(U64, missing, "first byte of the snapshot that has not come; its size when all have")                       \
 	X(F64, decay, "of the profile's last update")                                                                 \
 	X(U64, published_us, "when the version was published: microseconds since 1970")                                \

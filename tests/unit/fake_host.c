@@ -4,6 +4,7 @@
 #include "tests/unit/fake_host.h"
 
 #include <assert.h>
+#include <errno.h>
 #include <check.h>
 #include <malloc.h>
 #include <stdio.h>
@@ -306,7 +307,7 @@ const struct fake_reply *fake_host_answer(struct fake_host *host, uint64_t numbe
 	text_keep(at->reply.outcome, at->outcome, sizeof at->outcome);
 	text_keep(at->reply.report, at->report, sizeof at->report);
 	/* Each refusal says why. */
-	ck_assert(at->reply.status == 0 || at->error[0] != '\0');
+	ck_assert(at->reply.status == 0 || at->reply.status == -EINPROGRESS || at->error[0] != '\0');
 	return at;
 }
 

@@ -725,6 +725,9 @@ void walk_init(struct walk *walk, uint64_t seed, struct fake_arena *arena)
 	walk->host.settings.lease_min_ms = 400;
 	walk->host.settings.slot_count = 2 + random_below(&walk->state, 3);
 	walk->host.settings.stage_count = 1 + random_below(&walk->state, 3);
+	/* Three slots and extra ones. */
+	if (walk->host.settings.slot_count == 4 && seed % 2 == 0)
+		walk->host.settings.slot_count = 0;
 	/* Not drawn, so that the walks stay what they are. */
 	walk->host.settings.grows = seed % 4 != 0;
 	fake_host_start(&walk->host);

@@ -240,6 +240,7 @@ static const struct field SHOW_FACTS[] = {
 	{"length (steps)", "lengths", FIELD_PAIRS, TABLE_PLAIN},
 	{"lag", "lag", FIELD_INTEGER, TABLE_PLAIN},
 	{"waits for", "waits_for", FIELD_TEXT, TABLE_PLAIN},
+	{"waited for readers", "reader_wait_ms", FIELD_MS, TABLE_PLAIN},
 	{"refused", "refused", FIELD_INTEGER, TABLE_BAD},
 	{"lost", "lost", FIELD_INTEGER, TABLE_BAD},
 	{"leases", "leases", FIELD_INTEGER, TABLE_PLAIN},
@@ -562,7 +563,8 @@ const struct command COMMAND_SHOW = {
 		"\nJSON: the daemon's answer as one object: the members of 'list', and profiles, ranks, slots, engines,\n"
 		"scores, tensors, attributes, metadata, waits_for, guards, stride and policy in full. A rank's outcome\n"
 		"is that of its latest update that was averaged or refused, such as applied or nonfinite.\n"
-		"continued_by (uid or token, and step) says who has last taken over from another user, and after which step.\n",
+		"continued_by (uid or token, and step) says who has last taken over from another user, and after which step.\n"
+		"reader_wait_ms is how long the latest job has waited for readers, or null if it has not.\n",
 	.options = SHOW_OPTIONS,
 	.examples = "  emactl show run42/net\n"
 		    "  emactl show run42/net --tensors | less\n"

@@ -44,6 +44,7 @@ enum { AWAITED_MS = 600000 };
 struct adoption {
 	const struct memory *head;
 	const struct memory *slots[SLOT_COUNT_MAX];
+	bool has_extra_slots;
 	const struct memory *old_segment; /* of the old average; NULL: none */
 	struct old_average old_average;   /* owned until the model has it */
 	struct saved_state_facts saved_state;
@@ -100,17 +101,18 @@ static int geometry_read(const struct memory *segment, struct geometry **ret_geo
 
 static int slots_find(const struct leftovers *leftovers, struct adoption *adoption, uint32_t slot_count, struct reason *reason)
 {
-	for (uint32_t i = slot_count; i < SLOT_COUNT_MAX; i++)
-		if (adoption->saved_state.slots[i] != 0)
-			return reason_set(reason, STATUS_ECORRUPT, "its head is of %" PRIu32 " slots and its saved state of more",
-			                  slot_count);
-	for (uint32_t i = 0; i < slot_count; i++) {
+	for (uint32_t i = 0; i < SLOT_COUNT_MAX; i++) {
+		const bool is_extra = i >= slot_count;
 		const struct memory *slot =
-			leftovers_find(leftovers, adoption->saved_state.slots[i], SEGMENT_SLOT, reason);
+			leftovers_find(leftovers, adoption->saved_state.slots[i], SEGMENT_SLOT, is_extra ? NULL : reason);
 
+		/* An extra slot may have been freed since. If it had the newest version, version_loss says so. */
+		if (!slot && is_extra)
+			continue;
 		if (!slot)
 			return STATUS_ECORRUPT;
 		adoption->slots[i] = slot;
+		adoption->has_extra_slots = is_extra;
 		if (leftovers_header(slot)->index != i || slot->bytes != adoption->slots[0]->bytes ||
 		    leftovers_header(slot)->model != leftovers_header(adoption->head)->model ||
 		    leftovers_header(slot)->geometry != leftovers_header(adoption->slots[0])->geometry)
@@ -178,7 +180,7 @@ static int head_check(const struct memory *segment, struct reason *reason)
 }
 
 /* Makes the model with the profiles of its saved state. Its slots may have been made with other ones. */
-static int model_make(struct adoption *adoption, bool grows, struct reason *reason)
+static int model_make(struct adoption *adoption, const struct settings *settings, struct reason *reason)
 {
 	const struct head_header *head = (const void *)adoption->head->base;
 	const struct model_counts counts = {
@@ -186,7 +188,9 @@ static int model_make(struct adoption *adoption, bool grows, struct reason *reas
 		.world = head->world,
 		.slots = head->slot_count,
 		.stages = head->stage_count,
-		.grows = grows,
+		.grows = settings->grows,
+		.takes_extra_slots = adoption->has_extra_slots ||
+		                     model_counts_wanted(settings, head->name, head->world, NULL).takes_extra_slots,
 	};
 	struct generation *generation = &adoption->saved_state.generation;
 	struct profile *profiles = calloc(PROFILE_COUNT_MAX, sizeof *profiles);
@@ -223,7 +227,7 @@ static void slot_restore(const struct model *model, uint32_t index)
 	struct slot_header *slot = model->versions.slots[index];
 	const struct geometry *geometry = model->geometry;
 
-	if (slot->version != 0)
+	if (!slot || slot->version != 0)
 		return;
 	slot->profile_count = geometry->profile_count;
 	slot->notes_offset = geometry->notes_offset;
@@ -255,10 +259,12 @@ static int memory_take(struct service *service, const struct instant *now, struc
 	int code;
 
 	for (uint32_t i = 0; i < model->slot_count; i++)
-		slots[i] = slot_take(service, model, adoption->slots[i]);
+		slots[i] = adoption->slots[i] ? slot_take(service, model, adoption->slots[i]) : (struct memory){ 0 };
 	segments_take_head(model, &head);
 	leased = model->segments.head->leased;
 	segments_take_slots(model, slots);
+	for (uint32_t i = model->base_slot_count; i < model->slot_count; i++)
+		segments_take_extra(model, i, &slots[i]);
 	if (adoption->old_segment) {
 		adoption->old_average.memory = leftovers_take(adoption->old_segment);
 		(void)old_average_take(&model->old_average, &adoption->old_average);
@@ -400,7 +406,7 @@ static int adopt(struct service *service, const struct instant *now, const struc
 	if (!code)
 		code = old_average_find(leftovers, adoption, reason);
 	if (!code)
-		code = model_make(adoption, service->settings.grows, reason);
+		code = model_make(adoption, &service->settings, reason);
 	if (!code)
 		code = old_average_fit(adoption);
 	if (!code)

@@ -25,8 +25,8 @@ uint64_t service_memory_bytes(const struct service *service)
 /* Counts the stages of every rank, attached or not, so that no rank of a model that is there is refused its stages. */
 static uint64_t model_segment_count(const struct model *model)
 {
-	return 1 + model->slot_count + model->world +
-	       (model->profile_change.slot_bytes_sum > 0 ? model->slot_count : 0) +
+	return 1 + model->base_slot_count + (uint64_t)__builtin_popcount(model->versions.extra) + model->world +
+	       (model->profile_change.slot_bytes_sum > 0 ? model->base_slot_count : 0) +
 	       (model->old_average.memory.base != NULL) + (model->rollback.memory.bytes > 0);
 }
 
@@ -201,6 +201,22 @@ int limits_check_growth(const struct service *service, const struct model *model
 	const struct usage usage = limits_usage(service, model, NULL, false);
 
 	return limits_check(service, model, &usage, reason);
+}
+
+static bool leaves_quarter(uint64_t needed, uint64_t used, uint64_t most)
+{
+	return fits(needed, used, most - most / 4);
+}
+
+bool limits_have_spare(const struct service *service, const struct model *model, uint64_t bytes)
+{
+	const struct usage usage = limits_usage(service, model, NULL, false);
+	const struct settings *settings = &service->settings;
+	const uint64_t needed = model_bytes(model) + bytes, share = settings->owner_memory_bytes_max;
+
+	return leaves_quarter(needed, usage.memory_bytes, settings->memory_bytes_max) &&
+	       (share == 0 || leaves_quarter(needed, usage.owner_memory_bytes, share)) &&
+	       leaves_quarter(model_segment_count(model) + 1, usage.segment_count, settings->segment_count_max);
 }
 
 /* ---- warnings ---------------------------------------------------------------------------------------------------- */

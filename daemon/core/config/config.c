@@ -93,15 +93,19 @@ const struct config_key config_keys[] = {
 	{ "limits", "replies-max", CONFIG_BYTES, AT(replies_bytes_max), "512M", MEBI, TEBI, NULL, true,
 	  "Maximum size of the replies that all clients together have not read yet. Above this, the daemon rejects "
 	  "requests with large replies." },
-	{ "limits", "slots", CONFIG_COUNT, AT(settings.slot_count), "3", 2, SLOT_COUNT_MAX, NULL, true,
+	{ "limits", "slots", CONFIG_COUNT, AT(settings.slot_count), NULL, 2, SLOT_COUNT_MAX, NULL, true,
 	  "Maximum number of copies of a model's EMA in memory: one is being written, one is current, and readers "
-	  "can hold the others. A model starts with two. A change applies to models that register afterwards." },
+	  "can hold the others. A model starts with two. If this is not set, it may take three, and up to 16 while a "
+	  "quarter of the host's or container's memory, of memory-max and of the user's share stays free. Copies "
+	  "beyond the third are freed a minute after their last use, or when another model needs the memory. A change "
+	  "applies to models that register afterwards." },
 	{ "limits", "stages", CONFIG_COUNT, AT(settings.stage_count), "2", 1, STAGE_COUNT_MAX, NULL, true,
 	  "Maximum number of queued updates per trainer: how far training can run ahead of the averaging. The queue "
 	  "starts with room for one. A change applies to models that register afterwards." },
 	{ "limits", "lease-min", CONFIG_DURATION_MS, AT(settings.lease_min_ms), "30s", 0, 365 * DAY_MS, NULL, true,
 	  "How long a reader, such as an evaluation script, may keep an in-memory copy of the EMA when an update "
-	  "needs that memory. The update waits until then; afterwards the reader loses its copy." },
+	  "needs that memory. The update waits until then; afterwards the reader loses its copy. A trainer waits "
+	  "for readers for two minutes at most, so with a longer time it can lose updates." },
 	{ "limits", "wait-max", CONFIG_DURATION_MS, AT(settings.wait_max_ms), "1h", 1, 365 * DAY_MS, NULL, true,
 	  "Maximum timeout that a client may request." },
 	{ "limits", "handshake-timeout", CONFIG_DURATION_MS, AT(handshake_timeout_ms), "10s", 1, DAY_MS, NULL, true,

@@ -17,7 +17,7 @@ struct settings {
 	uint64_t segment_count_max; /* of all models together */
 	uint64_t connection_count_max; /* to each of the two sockets */
 	uint64_t open_file_count_max; /* if open files limit segments or connections below what is set; else 0 */
-	uint64_t slot_count;        /* versions kept per model: 2..SLOT_COUNT_MAX */
+	uint64_t slot_count;        /* versions kept per model: 2..SLOT_COUNT_MAX; 0: three, and extra ones (growth.h) */
 	uint64_t stage_count;       /* snapshots in flight per rank: 1..STAGE_COUNT_MAX */
 	bool grows;                 /* a model gets most slots and stages when it needs them (growth.h); else all at once */
 	uint64_t lease_min_ms;      /* how long a view may hold back updates */

@@ -350,6 +350,22 @@ static bool victims_choose(const struct service *service, struct room room, stru
 	return true;
 }
 
+/* Frees all extra slots that nobody uses. Returns whether there was one. */
+static bool extra_slots_free(struct service *service)
+{
+	bool has_freed = false;
+	int32_t slot;
+
+	LIST_EACH (model, &service->models, link)
+		while (versions_whole_count(&model->versions) > model->base_slot_count &&
+		       (slot = growth_spare_slot(model)) >= 0) {
+			segments_slot_free(model, (uint32_t)slot, &service->host);
+			service_mark_changed(service, model);
+			has_freed = true;
+		}
+	return has_freed;
+}
+
 static int make_room(struct service *service, const struct room *room, const struct model *namesake, struct reason *reason)
 {
 	const int refusal = limits_check(service, room->applicant, &room->usage, reason);
@@ -381,8 +397,10 @@ static int make_room(struct service *service, const struct room *room, const str
 int eviction_admit(struct service *service, const struct model *applicant, const struct model *namesake, bool replaces,
                    struct reason *reason)
 {
-	const struct room room = { .applicant = applicant, .usage = limits_usage(service, applicant, namesake, replaces) };
+	struct room room = { .applicant = applicant, .usage = limits_usage(service, applicant, namesake, replaces) };
 
+	if (!is_enough(service, &room) && extra_slots_free(service))
+		room.usage = limits_usage(service, applicant, namesake, replaces);
 	return make_room(service, &room, namesake, reason);
 }
 
@@ -400,5 +418,8 @@ int eviction_free_bytes(struct service *service, const struct model *applicant, 
 	};
 	struct reason ignored;
 
+	/* The host frees them before it takes the order again, and then says what is still missing. */
+	if (extra_slots_free(service))
+		return 0;
 	return bytes > 0 ? make_room(service, &room, applicant->predecessor, &ignored) : STATUS_EMEMORY;
 }

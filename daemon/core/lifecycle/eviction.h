@@ -4,8 +4,9 @@
  *     IDLE --(unused for a minute, or its memory is needed)--> EVICTING: what is not on disk yet is written,
  *                                                              and the files are verified to exist --> DRAINING
  *
- * To make room, the applicant's own models are evicted before other users', and the least recently updated first. No more are
- * evicted than needed, and none if all of them would not be enough. The applicant's memory is allocated when they are gone.
+ * To make room, unused extra slots are freed first. Then the applicant's own models are evicted before other
+ * users', and the least recently updated first. No more are evicted than needed, and none if all of them would not be
+ * enough. The applicant's memory is allocated when they are gone.
  *
  * A model that cannot be written stays in memory, unless it is unnamed: a drop-in without name= generates a name and never asks
  * for it again, so such a model is discarded when its memory is needed.

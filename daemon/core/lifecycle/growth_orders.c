@@ -4,7 +4,9 @@
 #include "daemon/core/lifecycle/growth_orders.h"
 
 #include <inttypes.h>
+#include <stdio.h>
 
+#include "daemon/core/catalog/limits.h"
 #include "daemon/core/lifecycle/admit.h"
 #include "daemon/core/lifecycle/eviction.h"
 #include "daemon/core/model/memory/segments.h"
@@ -49,6 +51,9 @@ static struct memory *part_memory(const struct model *model, const struct segmen
 
 bool growth_is_wanted(const struct model *model, const struct segment_order *order)
 {
+	/* A change of profiles replaces all slots. */
+	if (order->kind == ORDER_EXTRA_SLOT)
+		return model->segments.slots[0].segment == order->epoch;
 	return part_memory(model, order) != NULL;
 }
 
@@ -57,6 +62,9 @@ bool growth_is_wanted(const struct model *model, const struct segment_order *ord
 static void slot_refused(const struct service *service, struct model *model, int code, const struct reason *reason)
 {
 	model->growth.wish = GROWTH_REFUSED;
+	/* Spare memory is not owed to anybody. If training then waits for readers, that has its own warning. */
+	if (versions_whole_count(&model->versions) >= model->base_slot_count)
+		return;
 	if (!model->growth.told && code != STATUS_ESHUTDOWN)
 		service_event(service, EVENT_WARNING, model->name, code,
 		              "%s: %s, because there is no memory for another copy of the EMA: %s",
@@ -66,6 +74,27 @@ static void slot_refused(const struct service *service, struct model *model, int
 				      : "training may pause while the EMA is being read or saved",
 			      reason->text[0] ? reason->text : status_text(code));
 	model->growth.told = true;
+}
+
+/* Orders the segment of an extra slot. Its size counts in the limits at once. */
+static int extra_order(struct service *service, struct model *model, uint32_t slot)
+{
+	struct segment_order order = {
+		.kind = ORDER_EXTRA_SLOT,
+		.model = model->id,
+		.epoch = model->segments.slots[0].segment,
+		.rank = slot,
+		.count = 1,
+		.memory[0].bytes = model->geometry->slot_bytes,
+		.is_optional = true,
+	};
+	int code;
+
+	snprintf(order.label, sizeof order.label, "emad:%.50s", model->name);
+	code = service->stopping ? STATUS_ESHUTDOWN : service_order(service, &order, false);
+	if (!code)
+		segments_take_extra(model, slot, &order.memory[0]);
+	return code;
 }
 
 bool growth_slot_order(struct service *service, struct model *model)
@@ -79,7 +108,13 @@ bool growth_slot_order(struct service *service, struct model *model)
 		return model->growth.wish == GROWTH_ORDERED;
 	model->growth.wish = GROWTH_ORDERED;
 	slot = &model->segments.slots[__builtin_ctz(model->versions.hollow)];
-	code = part_order(service, model, slot, slot->hole_bytes, &order, &reason);
+	order.is_optional = versions_whole_count(&model->versions) >= model->base_slot_count;
+	if (order.is_optional && !limits_have_spare(service, model, model->geometry->slot_bytes))
+		code = STATUS_EMEMORY;
+	else if (slot->base)
+		code = part_order(service, model, slot, slot->hole_bytes, &order, &reason);
+	else
+		code = extra_order(service, model, (uint32_t)(slot - model->segments.slots));
 	if (!code)
 		return true;
 	slot_refused(service, model, code, &reason);
@@ -108,26 +143,39 @@ static bool writes_snapshots(const struct model *model)
 	return false;
 }
 
+void growth_extra_made(struct service *service, struct model *model, const struct segment_order *order)
+{
+	int code = order->status;
+
+	if (code)
+		segments_take_extra(model, order->rank, &(struct memory){ 0 });
+	else
+		code = segments_adopt_extra(model, order->rank, &order->memory[0], &service->host);
+	model->growth.wish = code ? GROWTH_REFUSED : GROWTH_NONE;
+}
+
 void growth_sweep(struct service *service, const struct instant *now, struct model *model)
 {
-	int32_t slot;
+	uint64_t *due_ms = model->growth.spare_due_ms;
+	uint32_t whole_count, needed_count;
 
 	versions_keep_former(&model->versions, model_former_slot(model));
 	if (versions_newest(&model->versions) && writes_snapshots(model) && growth_slot_prepare(model))
 		(void)growth_slot_order(service, model);
-	slot = versions_spare(&model->versions);
-	if (!service->settings.grows || !model_is_available(model) || versions_whole_count(&model->versions) <= HOLES_SLOT_COUNT || slot < 0) {
-		model->growth.spare_due_ms = 0;
-		return;
+	whole_count = versions_whole_count(&model->versions);
+	while (due_ms[whole_count] != 0 && due_ms[whole_count] <= now->monotonic_ms && growth_spare_slot(model) >= 0) {
+		segments_slot_free(model, (uint32_t)growth_spare_slot(model), &service->host);
+		whole_count--;
 	}
-	if (model->growth.spare_due_ms == 0)
-		model->growth.spare_due_ms = now->monotonic_ms + GROWTH_SPARE_MS;
-	if (model->growth.spare_due_ms > now->monotonic_ms)
-		return;
-	model->growth.spare_due_ms = 0;
-	versions_hollow(&model->versions, (uint32_t)slot);
-	holes_slot(model->geometry, &model->segments.slots[slot]);
-	service->host.memory_hollow(service->host.context, &model->segments.slots[slot]);
+	needed_count = whole_count - (growth_spare_slot(model) < 0 ? 0 : versions_spare_count(&model->versions));
+	for (uint32_t count = HOLES_SLOT_COUNT + 1; count <= model->slot_count; count++) {
+		const uint64_t keep_ms = count > model->base_slot_count ? GROWTH_EXTRA_MS : GROWTH_SPARE_MS;
+
+		if (count <= needed_count || count > whole_count)
+			due_ms[count] = 0;
+		else if (due_ms[count] == 0)
+			due_ms[count] = now->monotonic_ms + keep_ms;
+	}
 }
 
 /* ---- stages ------------------------------------------------------------------------------------------------------ */

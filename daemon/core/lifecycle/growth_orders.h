@@ -24,5 +24,8 @@ bool growth_stage_order(struct service *service, struct model *model, uint32_t r
 bool growth_is_wanted(const struct model *model, const struct segment_order *order);
 void growth_made(struct service *service, struct model *model, const struct segment_order *order);
 
-/* Orders the slot that snapshot= will need, and gives back a slot that nothing has needed for GROWTH_SPARE_MS. */
+/* Takes over the segment of an extra slot, or the host's refusal. */
+void growth_extra_made(struct service *service, struct model *model, const struct segment_order *order);
+
+/* Orders the slot that snapshot= will need, and gives back the slots that nothing has needed for a while. */
 void growth_sweep(struct service *service, const struct instant *now, struct model *model);

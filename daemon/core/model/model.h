@@ -24,6 +24,7 @@
 #include "daemon/core/model/facts.h"
 #include "daemon/core/model/history.h"
 #include "daemon/core/model/memory/growth.h"
+#include "daemon/core/model/memory/reader_wait.h"
 #include "daemon/core/model/memory/saved_state.h"
 #include "daemon/core/model/memory/segments.h"
 #include "daemon/core/model/memory/versions.h"
@@ -83,7 +84,8 @@ struct model {
 	struct manifest *manifest; /* owned; the tensors */
 	struct geometry *geometry; /* owned; of the slots that are written */
 	uint32_t world;
-	uint32_t slot_count;
+	uint32_t slot_count;      /* the most that it can have */
+	uint32_t base_slot_count; /* the first ones, which always have their segments; the others are extra (growth.h) */
 	uint32_t stage_count;
 	bool grows;             /* not all slots and stages are made at once (growth.h) */
 	uint64_t base_bytes;    /* of its head, and of the first stages of all ranks */
@@ -107,6 +109,7 @@ struct model {
 	struct unsaved saved_state;
 	struct segments segments;
 	struct slot_growth growth;
+	struct reader_wait reader_wait;
 	struct rank *ranks; /* owned, one a rank */
 	struct versions versions;
 	struct update update;
@@ -132,6 +135,7 @@ struct model_counts {
 	uint64_t id; /* 0: it gets one when it is admitted */
 	uint32_t world, slots, stages;
 	bool grows; /* most slots and stages are made when they are needed */
+	bool takes_extra_slots;
 	uint64_t first_step_bytes; /* that a rank's trainer takes besides for its first step; FIRST_STEP_UNKNOWN: it does not say */
 	bool has_begun; /* the trainer has that step behind it: what its optimizer keeps is there, but gradients are made anew at each step */
 };

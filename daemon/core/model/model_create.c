@@ -48,7 +48,7 @@ static int sizes_make(struct model *model, bool has_begun, struct reason *reason
 	sum = head_bytes + model->world * (page_bytes + pieces_bytes);
 	overflow = overflow || __builtin_mul_overflow(model->stage_count, stage_bytes, &bytes) ||
 	           __builtin_add_overflow(sum, bytes, &all) ||
-	           __builtin_mul_overflow(model->slot_count, model->geometry->slot_bytes, &bytes) ||
+	           __builtin_mul_overflow(model->base_slot_count, model->geometry->slot_bytes, &bytes) ||
 	           __builtin_add_overflow(all, bytes, &all) || all > INT64_MAX;
 	if (overflow)
 		return reason_set(reason, STATUS_ELIMIT,
@@ -56,7 +56,7 @@ static int sizes_make(struct model *model, bool has_begun, struct reason *reason
 		                  "shapes",
 		                  model->name);
 	model->base_bytes = sum + first_stage_count(model) * stage_bytes;
-	(void)holes_slots(model->geometry, model->slot_count, !model->grows, model->segments.slots);
+	(void)holes_slots(model->geometry, model->base_slot_count, !model->grows, model->segments.slots);
 	return 0;
 }
 
@@ -72,7 +72,8 @@ int model_create(const struct model_counts *counts, const char *name, struct man
 	}
 	model->manifest = manifest;
 	model->world = counts->world;
-	model->slot_count = counts->slots;
+	model->base_slot_count = counts->slots;
+	model->slot_count = counts->takes_extra_slots ? SLOT_COUNT_MAX : counts->slots;
 	model->stage_count = counts->stages;
 	model->grows = counts->grows;
 	model->first_step_bytes = counts->first_step_bytes;
@@ -98,9 +99,11 @@ struct model_counts model_counts_wanted(const struct settings *settings, const c
                                         const char *attributes)
 {
 	const struct defaults *defaults = defaults_find(settings->defaults, settings->default_count, name);
+	const uint32_t slots = (uint32_t)(defaults && defaults->slot_count ? defaults->slot_count : settings->slot_count);
 	struct model_counts counts = {
 		.world = world,
-		.slots = (uint32_t)(defaults && defaults->slot_count ? defaults->slot_count : settings->slot_count),
+		.slots = slots ? slots : GROWTH_BASE_SLOT_COUNT,
+		.takes_extra_slots = slots == 0,
 		.stages = (uint32_t)(defaults && defaults->stage_count ? defaults->stage_count : settings->stage_count),
 		.grows = settings->grows,
 	};

@@ -128,8 +128,8 @@ static void profile_change_order(const struct model *model, struct segment_order
 	memset(order, 0, sizeof *order);
 	order->model = model->id;
 	order->kind = ORDER_PROFILE_SLOTS;
-	order->count = model->slot_count;
-	memcpy(order->memory, model->profile_change.slots, model->slot_count * sizeof order->memory[0]);
+	order->count = model->base_slot_count;
+	memcpy(order->memory, model->profile_change.slots, order->count * sizeof order->memory[0]);
 	snprintf(order->label, sizeof order->label, "emad:%.50s", model->name);
 }
 
@@ -137,7 +137,7 @@ static void profile_change_order(const struct model *model, struct segment_order
 static void slots_want(struct model *model, struct geometry *geometry, struct segment_order *order)
 {
 	model->profile_change.geometry = geometry;
-	model->profile_change.slot_bytes_sum = holes_slots(geometry, model->slot_count, !model->grows,
+	model->profile_change.slot_bytes_sum = holes_slots(geometry, model->base_slot_count, !model->grows,
 	                                                   model->profile_change.slots);
 	profile_change_order(model, order);
 }
@@ -197,7 +197,7 @@ void profile_change_made(struct model *model, const struct segment_order *order,
 		profile_change_drop(model, host);
 		return;
 	}
-	memcpy(model->profile_change.slots, order->memory, model->slot_count * sizeof order->memory[0]);
+	memcpy(model->profile_change.slots, order->memory, order->count * sizeof order->memory[0]);
 	model->profile_change.made = true;
 }
 

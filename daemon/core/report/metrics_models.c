@@ -241,6 +241,8 @@ static void slots_write(struct exposition *page, const struct service *service)
 
 			bool is_unused = model->versions.hollow >> i & 1;
 
+			if (!model->versions.slots[i])
+				continue;
 			counts[is_current ? 0 : is_writing ? 1 : is_kept ? 2 : is_unused ? 4 : 3]++;
 		}
 		for (int state = 0; state < 5; state++)

@@ -284,7 +284,7 @@ static void memory_report(const struct model *model, FILE *file)
 {
 	uint64_t most = model->base_bytes + (model->grows ? (model->stage_count - 1) * model->payload_bytes : 0);
 
-	for (uint32_t i = 0; i < model->slot_count; i++)
+	for (uint32_t i = 0; i < model->base_slot_count; i++)
 		most += model->segments.slots[i].bytes;
 	if (model->payload_bytes < WEIGHTS_BYTES_MIN)
 		return;

@@ -30,7 +30,7 @@ static json_t *limits_json(bool *whole, const struct settings *settings)
 	report_put(whole, limits, "waiting_max", report_number(settings->waiting_count_max));
 	report_put(whole, limits, "waiting_bytes_max", report_number(settings->waiting_bytes_max));
 	report_put(whole, limits, "body_bytes_max", report_number(settings->body_bytes_max));
-	report_put(whole, limits, "slots", report_number(settings->slot_count));
+	report_put(whole, limits, "slots", report_number(settings->slot_count ? settings->slot_count : SLOT_COUNT_MAX));
 	report_put(whole, limits, "stages", report_number(settings->stage_count));
 	report_put(whole, limits, "lease_min_ms", report_number(settings->lease_min_ms));
 	report_put(whole, limits, "wait_max_ms", report_number(settings->wait_max_ms));

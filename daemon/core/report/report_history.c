@@ -46,7 +46,7 @@ static json_t *version_rows(bool *whole, const struct model *model)
 		int32_t next = -1;
 
 		for (uint32_t i = 0; i < count; i++) {
-			uint64_t version = versions->slots[i]->version;
+			uint64_t version = versions->slots[i] ? versions->slots[i]->version : 0;
 
 			if (version != 0 && version < below &&
 			    (next < 0 || version > versions->slots[next]->version))

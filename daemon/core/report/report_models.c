@@ -297,8 +297,11 @@ static json_t *slot_rows(bool *whole, const struct model *model)
 
 	for (uint32_t i = 0; !model->described && i < model->versions.slot_count; i++) {
 		const struct slot_header *slot = model->versions.slots[i];
-		json_t *row = json_object();
+		json_t *row;
 
+		if (!slot)
+			continue;
+		row = json_object();
 		report_put(whole, row, "slot", report_number(i));
 		report_put(whole, row, "state", json_string(slot_state(model, i)));
 		report_put(whole, row, "version", report_number(slot->version));
@@ -449,8 +452,11 @@ static json_t *left_out(bool *whole, const struct model *model)
 static json_t *awaited(const struct model *model)
 {
 	struct voter_name voter;
+	const uint32_t count = model->reader_wait.reader_count;
 	uint64_t step;
 
+	if (count > 0)
+		return json_sprintf("%" PRIu32 " reader%s of old versions", count, count == 1 ? "" : "s");
 	if (update_awaited_voter(model, &voter, &step))
 		return json_sprintf("%s to confirm step %" PRIu64, voter.text, step);
 	for (uint32_t r = 0; r < model->world; r++) {
@@ -466,6 +472,7 @@ char *report_show(const struct service *service, const struct model *model, bool
 {
 	bool is_whole = true, *whole = &is_whole;
 	json_t *root = json_object();
+	const uint64_t reader_wait_ms = model->ranks[0].trainer.reader_wait_ms;
 	char guards[GUARDS_BYTES_MAX];
 	char *facts, *text = NULL;
 	size_t text_bytes;
@@ -478,6 +485,7 @@ char *report_show(const struct service *service, const struct model *model, bool
 	report_put(whole, root, "slots", slot_rows(whole, model));
 	report_put(whole, root, "engines", engine_rows(whole, model));
 	report_put(whole, root, "waits_for", model->described ? json_null() : awaited(model));
+	report_put(whole, root, "reader_wait_ms", reader_wait_ms > 0 ? report_number(reader_wait_ms) : json_null());
 	report_put(whole, root, "left_out", left_out(whole, model));
 	report_put(whole, root, "snapshot_dir", snapshot_dir(service, model));
 	report_put(whole, root, "posthoc_dirs", posthoc_dirs(whole, service, model));

@@ -22,6 +22,7 @@ struct work_state {
 	const char *text; /* NULL: no work is under way */
 	uint64_t done_bytes, total_bytes;
 	uint64_t round; /* tells apart pieces of work that are equally far */
+	const struct model *held; /* the model whose readers the request waits for; NULL: it waits for none */
 };
 
 static struct work_state update_state(const struct model *model)
@@ -93,9 +94,16 @@ static bool has_pending(const struct model *model, uint64_t step)
 	return model->update.applying && model->update.next.step >= step;
 }
 
-static struct work_state state_of(const struct service *service, const struct waiting_request *waiting)
+/* The wait ends with a lease, so time itself is progress. */
+static struct work_state readers_state(const struct model *model, const struct instant *now)
 {
-	const struct model *model = service_model(service, waiting->model);
+	return (struct work_state){.text = "waiting for readers", .round = now->monotonic_ms, .held = model};
+}
+
+static struct work_state state_of(const struct service *service, const struct instant *now,
+				  const struct waiting_request *waiting)
+{
+	const struct model *model = service_model(service, waiting->model), *updated;
 	struct work_state state;
 
 	/* The wait ends once the holder has renewed its claim or stayed silent, so time itself is progress. */
@@ -106,15 +114,20 @@ static struct work_state state_of(const struct service *service, const struct wa
 	if (awaits_updates(waiting, model)) {
 		if (!has_pending(model, waiting->progress.step))
 			return (struct work_state){0};
+		if (reader_wait_is_progress(model, now->monotonic_ms))
+			return readers_state(model, now);
 		return model->update.room_due_ms != 0 ? resources_state(service, waiting->progress.base)
 						      : update_state(model);
 	}
 	state = resources_state(service, waiting->progress.base);
 	/* These let accepted snapshots be averaged first. For other requests a training that goes on is no progress. */
-	if (!state.text &&
-	    (waiting->operation == OP_REGISTER || waiting->operation == OP_ROLLBACK || waiting->wants_profiles))
-		return update_state(model->predecessor ? model->predecessor : model);
-	return state;
+	if (state.text ||
+	    (waiting->operation != OP_REGISTER && waiting->operation != OP_ROLLBACK && !waiting->wants_profiles))
+		return state;
+	updated = model->predecessor ? model->predecessor : model;
+	if (reader_wait_is_progress(updated, now->monotonic_ms))
+		return readers_state(updated, now);
+	return update_state(updated);
 }
 
 /* Whether a request that makes no progress is held up by the file server. Pushes never are. */
@@ -153,9 +166,10 @@ void interim_begin(const struct service *service, const struct instant *now, str
 	if (request->operation == OP_VIEW || request->operation == OP_LEASE)
 		progress->step = request->present & REQUEST_HAS(step) ? request->step : request->min_step;
 	progress->is_to_keep = request->to_keep;
+	progress->is_of_rank_0 = request->present & REQUEST_HAS(epoch) && request->rank == 0;
 	progress->due_ms = now->monotonic_ms + FIRST_MS;
 	progress->log_due_ms = now->monotonic_ms + LOG_EVERY_MS;
-	state = state_of(service, waiting);
+	state = state_of(service, now, waiting);
 	progress->mark = mark_of(&state);
 }
 
@@ -164,11 +178,12 @@ bool interim_send(const struct service *service, const struct instant *now, stru
 	struct request_progress *progress = &waiting->progress;
 	struct reply reply = {0};
 	struct work_state state;
+	struct reason warning;
 
 	if (progress->due_ms > now->monotonic_ms)
 		return false;
 	progress->due_ms = now->monotonic_ms + EVERY_MS;
-	state = state_of(service, waiting);
+	state = state_of(service, now, waiting);
 	if (state.text && mark_of(&state) != progress->mark)
 		progress->mark = mark_of(&state);
 	else if (awaits_server(service, now, waiting))
@@ -179,8 +194,12 @@ bool interim_send(const struct service *service, const struct instant *now, stru
 	reply_set(&reply, work, text_of(state.text));
 	reply_set(&reply, done_bytes, state.done_bytes);
 	reply_set(&reply, total_bytes, state.total_bytes);
+	/* The answer will have the same warning, but may take as long as a lease. */
+	if (state.held && progress->is_of_rank_0 && !state.held->ranks[0].trainer.readers_told &&
+	    reader_wait_warning(state.held, &warning))
+		reply_set(&reply, warning, text_of(warning.text));
 	service->host.reply(service->host.context, &waiting->exchange, &reply, NULL);
-	if (progress->log_due_ms <= now->monotonic_ms) {
+	if (!state.held && progress->log_due_ms <= now->monotonic_ms) {
 		progress->log_due_ms = now->monotonic_ms + LOG_EVERY_MS;
 		service_event(service, EVENT_NOTICE, progress->base[0] ? progress->base : NULL, 0,
 			      "%s%sthe request '%s' is waiting: %s, %" PRIu64 " of %" PRIu64 " MiB done",

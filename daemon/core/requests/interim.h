@@ -3,6 +3,7 @@
  * guess how long a model of that size takes. Only work that has advanced is reported. So a disk or a worker that hangs
  * still ends in a timeout, and so does a wait for something that the daemon cannot bring about, such as another rank's
  * push. Only a file server is waited for without progress, as on a hard mount, because servers pause and come back.
+ * A wait for readers counts as progress, because their leases end.
  *
  * Loop thread only.
  */

@@ -76,6 +76,17 @@ static const char *disk_warning(struct model *model, uint32_t rank, struct reaso
 	return ret_text->text;
 }
 
+/* The warning that training has waited for readers, if it is due and the trainer has not had it; else NULL. */
+static const char *readers_warning(struct model *model, uint32_t rank, struct reason *ret_text)
+{
+	struct trainer *trainer = &model->ranks[rank].trainer;
+
+	if (trainer->warned_readers == 0 || trainer->readers_told)
+		return NULL;
+	trainer->readers_told = true;
+	return reader_wait_warning(model, ret_text);
+}
+
 /* Tells a trainer how many of its snapshots are not in the average, or only in part. */
 static void counts_set(struct reply *reply, const struct model *model, uint32_t rank)
 {
@@ -88,7 +99,7 @@ static void push_reply(struct call *call, struct model *model, uint32_t rank, co
 {
 	const char *warning = trainer_take_asked(&model->ranks[rank].trainer);
 	struct reply reply = { 0 };
-	struct reason disk;
+	struct reason text;
 
 	reply_set(&reply, outcome, text_of(outcome_name(answer->outcome)));
 	reply_set(&reply, step, answer->step);
@@ -100,7 +111,9 @@ static void push_reply(struct call *call, struct model *model, uint32_t rank, co
 	if (outcome_refuses(answer->outcome))
 		reply_set(&reply, refusal, text_of(model->ranks[rank].trainer.refusal.text));
 	if (!warning)
-		warning = disk_warning(model, rank, &disk);
+		warning = readers_warning(model, rank, &text);
+	if (!warning)
+		warning = disk_warning(model, rank, &text);
 	if (warning)
 		reply_set(&reply, warning, text_of(warning));
 	call_reply(call, &reply, NULL);
@@ -440,6 +453,8 @@ static int stage_lacks(struct call *call, struct model *model, uint32_t rank, in
 		                  "finished step %" PRIu64 " (waiting for %s to confirm it). Check that the job is "
 		                  "running on every node",
 		                  rank, model->name, step, voter.text);
+	if (model->reader_wait.reader_count > 0)
+		return reader_wait_explain(model, STATUS_EBUSY, &call->reason);
 	if (awaited < 0 || model->facts.coalesces)
 		return reason_set(&call->reason, STATUS_EBUSY,
 		                  "the daemon cannot average as fast as you train: all %" PRIu32 " weight buffers of "
@@ -503,6 +518,7 @@ int flush_handle(struct call *call)
 	struct reply reply = { 0 };
 	struct model *model;
 	struct voter_name voter;
+	struct reason warning;
 	uint32_t rank, pending;
 	uint64_t step;
 	int32_t awaited;
@@ -521,6 +537,8 @@ int flush_handle(struct call *call)
 		                  "step %" PRIu64 " of '%s' is still waiting for %s to confirm it; the EMA is at "
 		                  "step %" PRIu64 ". Check that the job is running on every node",
 		                  step, model->name, voter.text, newest ? newest->step : 0);
+	if (pending > 0 && call->expired && model->reader_wait.reader_count > 0)
+		return reader_wait_explain(model, STATUS_ETIMEOUT, &call->reason);
 	if (pending > 0 && call->expired && awaited >= 0)
 		return reason_set(&call->reason, STATUS_ETIMEOUT,
 		                  "step %" PRIu64 " of '%s' is still waiting for rank %" PRId32 ", which has not "
@@ -542,6 +560,8 @@ int flush_handle(struct call *call)
 	counts_set(&reply, model, rank);
 	if (model->ranks[rank].trainer.refusal.text[0])
 		reply_set(&reply, refusal, text_of(model->ranks[rank].trainer.refusal.text));
+	if (readers_warning(model, rank, &warning))
+		reply_set(&reply, warning, text_of(warning.text));
 	call_reply(call, &reply, NULL);
 	return 0;
 }

@@ -107,7 +107,8 @@ static void model_process(struct service *service, const struct instant *now, st
 
 void service_due_note(struct service *service, struct model *model)
 {
-	const uint64_t others[] = { model->update.room_due_ms, model->growth.spare_due_ms, model->eviction.due_ms };
+	const uint64_t spare_due_ms = model->growth.spare_due_ms[versions_whole_count(&model->versions)];
+	const uint64_t others[] = { model->update.room_due_ms, spare_due_ms, model->eviction.due_ms };
 	uint64_t due_ms = checkpoint_due_ms(service, model);
 
 	for (size_t i = 0; i < sizeof others / sizeof others[0]; i++)
@@ -117,13 +118,14 @@ void service_due_note(struct service *service, struct model *model)
 }
 
 /* After requests were handled: notes when the model is due next, and whether they began or ceased to use it. id may be stale, or 0. */
-static void note(struct service *service, uint64_t id)
+static void note(struct service *service, const struct instant *now, uint64_t id)
 {
 	struct model *model = id > 0 ? service_model(service, id) : NULL;
 
 	if (!model)
 		return;
 	service_due_note(service, model);
+	service_reader_wait_note(service, now, model);
 	if (eviction_is_stale(service, model))
 		service_mark_changed(service, model);
 }
@@ -136,7 +138,7 @@ static void changes_process(struct service *service, const struct instant *now)
 		service->catalog->wakes = false;
 		waiting_retry(service, now, 0);
 	}
-	note(service, service->asked_model);
+	note(service, now, service->asked_model);
 	while ((model = service_next_changed(service)) != NULL) {
 		uint64_t id = model->id;
 
@@ -148,7 +150,7 @@ static void changes_process(struct service *service, const struct instant *now)
 			model_process(service, now, model);
 		}
 		waiting_retry(service, now, id);
-		note(service, id);
+		note(service, now, id);
 	}
 	service->asked_model = 0;
 }

@@ -23,6 +23,9 @@ void service_due_note(struct service *service, struct model *model);
 
 /* ---- service_updates.c ------------------------------------------------------------------------------------------- */
 
+/* Keeps time of the model's wait for readers, and logs it when the job's warning is due. */
+void service_reader_wait_note(const struct service *service, const struct instant *now, struct model *model);
+
 /* Begins the model's next update, if there is one to begin, and tells of what has been refused since. */
 void service_update_begin(struct service *service, const struct instant *now, struct model *model);
 

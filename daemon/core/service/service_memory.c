@@ -33,7 +33,7 @@ static bool is_wanted(const struct model *model, const struct segment_order *ord
 		return false;
 	if (order->kind == ORDER_STAGES)
 		return model->segments.records[order->rank].epoch == order->epoch;
-	return order->kind != ORDER_FILL || growth_is_wanted(model, order);
+	return (order->kind != ORDER_FILL && order->kind != ORDER_EXTRA_SLOT) || growth_is_wanted(model, order);
 }
 
 /* If an order has failed, logs that and fails the requests that wait for its memory. */
@@ -78,6 +78,9 @@ static void order_deliver(struct service *service, struct model *model, struct s
 	case ORDER_ROLLBACK_SLOT:
 		rollback_made(service, model, order);
 		break;
+	case ORDER_EXTRA_SLOT:
+		growth_extra_made(service, model, order);
+		break;
 	case ORDER_FILL:
 		growth_made(service, model, order);
 		break;
@@ -92,7 +95,7 @@ void service_order_end(struct service *service, const struct instant *now, struc
 
 	if (!is_wanted(model, order)) {
 		order_discard(service, order);
-	} else if (order->status == STATUS_EMEMORY &&
+	} else if (order->status == STATUS_EMEMORY && !order->is_optional &&
 		   (room = eviction_free_bytes(service, model, order->lacking_bytes)) >= 0) {
 		service_order_take(service, order, room == EVICTION_PENDING);
 		return;

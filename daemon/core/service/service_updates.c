@@ -30,8 +30,8 @@ static void revocation_tell(const struct service *service, const struct model *m
 
 	service_event_about(service, &about,
 	                    "%s: %" PRIu64 " reader%s lost access to an old version of the EMA, because an update "
-	                    "needed the memory. Training is not affected. To give readers more than %" PRIu64 " ms, "
-	                    "raise lease-min= in emad.conf",
+	                    "needed the memory after lease-min= (%" PRIu64 " ms). Close views sooner, or give the "
+	                    "daemon more memory",
 	                    model->name, count, count == 1 ? "" : "s", service->settings.lease_min_ms);
 }
 
@@ -116,6 +116,28 @@ static void kernels_note(const struct service *service, const struct instant *no
 		"EMA's values are not affected",
 		model->name, (double)update->kernels.least_us[faster] / 1000,
 		                 (double)update->kernels.least_us[!faster] / 1000, sets[faster]->stores);
+}
+
+/* Whether a trainer waits for a stage, or for its updates to be averaged. */
+static bool is_training_waiting(const struct service *service, const struct model *model)
+{
+	for (uint32_t r = 0; r < model->world; r++)
+		if (model->ranks[r].growth.has_waited && trainer_is_present(&model->ranks[r].trainer))
+			return true;
+	TAILQ_EACH (waiting, &service->waiting, link)
+		if (waiting->model == model->id && (waiting->operation == OP_PUSH || waiting->operation == OP_FLUSH))
+			return true;
+	return false;
+}
+
+void service_reader_wait_note(const struct service *service, const struct instant *now, struct model *model)
+{
+	const bool is_waiting = model->update.room_due_ms != 0 && is_training_waiting(service, model);
+	struct reason warning;
+
+	if (reader_wait_note(model, now->monotonic_ms, is_waiting))
+		service_event(service, EVENT_WARNING, model->name, 0, "%s: %s", model->name,
+		              reader_wait_warning(model, &warning));
 }
 
 void service_update_begin(struct service *service, const struct instant *now, struct model *model)

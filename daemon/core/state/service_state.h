@@ -18,6 +18,7 @@ struct request_progress {
 	uint64_t mark; /* how far the work was at the last report */
 	uint64_t step; /* that a reader waits for */
 	bool is_to_keep;
+	bool is_of_rank_0; /* it comes from the trainer that gets a job's warnings */
 	bool is_paused; /* a report has answered the request, which stays in the list until its client sends it again */
 	char base[MODEL_NAME_BYTES_MAX + 1]; /* of its model's name; "": it is about all models */
 };

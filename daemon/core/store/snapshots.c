@@ -149,6 +149,15 @@ static void waiting_clear(struct model *model)
 	*waiting = (struct snapshots_waiting){ 0 };
 }
 
+/* The version that waits for the disk; NULL if there is none, or its slot has been written or freed since. */
+static const struct slot_header *waiting_version(const struct model *model)
+{
+	const struct snapshots_waiting *waiting = &model->snapshots.waiting;
+	const struct slot_header *slot = waiting->version != 0 ? model->versions.slots[waiting->slot] : NULL;
+
+	return slot && slot->version == waiting->version ? slot : NULL;
+}
+
 /* Scores that are written in the background must not cost a snapshot, so the training rather waits for them. */
 static bool is_writing_scores(const struct model *model)
 {
@@ -167,7 +176,7 @@ static void waiting_set(struct service *service, struct model *model, uint32_t p
 	waiting->version = versions_newest(&model->versions)->version;
 	waiting->slot = (uint32_t)model->versions.current;
 	waiting->profiles = profiles;
-	waiting->pinned = (model->versions.slot_count >= SLOT_COUNT_WAITING || is_writing_scores(model)) &&
+	waiting->pinned = (model->base_slot_count >= SLOT_COUNT_WAITING || is_writing_scores(model)) &&
 	                  versions_pin(&model->versions, waiting->slot) == 0;
 	begun_note(model, profiles, versions_newest(&model->versions)->step);
 }
@@ -280,11 +289,10 @@ static void rewound(struct service *service, const struct instant *now, struct m
 void snapshots_rewind(struct service *service, const struct instant *now, struct model *model, uint64_t step)
 {
 	struct snapshots *snapshots = &model->snapshots;
+	const struct slot_header *waiting = waiting_version(model);
 	struct store_job *job;
 
-	if (snapshots->waiting.version != 0 && (model->versions.slots[snapshots->waiting.slot]->step > step ||
-						lineage_abandons(&model->facts.lineage, snapshots->waiting.version,
-							      model->versions.slots[snapshots->waiting.slot]->step))) {
+	if (waiting && (waiting->step > step || lineage_abandons(&model->facts.lineage, waiting->version, waiting->step))) {
 		skip(service, model, snapshots->waiting.profiles);
 		waiting_clear(model);
 	}
@@ -412,8 +420,7 @@ void snapshots_resume(struct service *service, const struct instant *now, struct
 
 	if (waiting->version == 0 || on_disk_busy(model))
 		return;
-	if (is_closed(service, model) ||
-	    model->versions.slots[waiting->slot]->version != waiting->version ||
+	if (is_closed(service, model) || !waiting_version(model) ||
 	    write_begin(service, now, model, waiting->slot, waiting->profiles) != 0)
 		skip(service, model, waiting->profiles);
 	waiting_clear(model);

@@ -88,12 +88,21 @@ static int first_step_check(struct segment_order *order, uint64_t need)
 	                  need / 1000000, have / 1000000, SPARE_BYTES / 1000000);
 }
 
+/* Whether a quarter of the memory, and of the directory of segments, stays available if so much is taken. */
+static bool has_spare(const struct memory_maker *maker, uint64_t need, uint64_t have)
+{
+	return have >= need && have - need >= memory_total_bytes() / 4 &&
+	       (maker->directory.fd < 0 || memory_directory_has_spare(&maker->directory, need));
+}
+
 /* Whether this host has room for an order. */
 static int room_check(const struct memory_maker *maker, struct segment_order *order)
 {
 	uint64_t need = order_bytes(order), have = memory_available_bytes();
 
 	order->lacking_bytes = need;
+	if (order->is_optional && !has_spare(maker, need, have))
+		return reason_set(&order->reason, STATUS_EMEMORY, "less than a quarter of the memory would stay available");
 	if (order->first_step_bytes > 0 && first_step_check(order, need + order->first_step_bytes) != 0)
 		return STATUS_EMEMORY;
 	if (have < need || have - need < SPARE_BYTES) {

@@ -157,6 +157,16 @@ int memory_directory_check(const struct memory_directory *directory, uint64_t by
 	                  directory->path);
 }
 
+bool memory_directory_has_spare(const struct memory_directory *directory, uint64_t bytes)
+{
+	struct statvfs system;
+
+	/* The size of a disk says nothing about memory. */
+	if (!directory->is_memory || fstatvfs(directory->fd, &system) != 0)
+		return true;
+	return memory_directory_check(directory, bytes + (uint64_t)system.f_blocks / 4 * system.f_frsize, NULL) == 0;
+}
+
 /* Opens a segment's file. *ret_fd is -1 for any other file, which `strange` hears of. -errno if this process lacks files or memory. */
 static int entry_open(const struct memory_directory *directory, const struct memory_directory_reader *reader,
                       const char *name, int *ret_fd, struct reason *reason)

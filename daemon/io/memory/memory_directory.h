@@ -27,6 +27,9 @@ void memory_directory_close(struct memory_directory *directory);
 /* Whether so many bytes more fit. STATUS_EMEMORY with both numbers. */
 int memory_directory_check(const struct memory_directory *directory, uint64_t bytes, struct reason *reason);
 
+/* Whether a quarter of the file system stays free if so many bytes more are taken. */
+bool memory_directory_has_spare(const struct memory_directory *directory, uint64_t bytes);
+
 struct memory_directory_reader {
 	void *context;
 	/* Takes the descriptor of a segment's file. Anything but 0 ends the reading. */

@@ -389,6 +389,7 @@ START_TEST(every_value_is_printed_with_where_it_was_set)
 	config.origins[stages].place = CONFIG_BY_COMMAND_LINE;
 	config.origins[runtime].place = CONFIG_BY_ENVIRONMENT;
 	config.default_origins[0][profiles] = (struct config_origin){ CONFIG_BY_FILE, 0, 99 };
+	ck_assert_int_eq(set("limits", "slots", "3", NULL), 0);
 	ck_assert_int_eq(set("model", "profiles", "ema=yolo slow=swa", NULL), 0);
 	config_text_effective(&config, file);
 	fclose(file);

@@ -65,18 +65,18 @@ END_TEST
 START_TEST(tells_that_views_were_revoked)
 {
 	struct fake_trainer trainer = joined();
-	uint64_t number, count;
+	uint64_t count;
 
 	/* With two slots, a view of what was the newest keeps the second update behind it waiting. */
 	fake_host_expect(&host, push(&trainer, 7, 1, true), 0);
 	fake_host_expect(&host, fake_view(&host, 50, "net", NULL, 0, 0), 0);
 	fake_host_expect(&host, push(&trainer, 8, 2, true), 0);
 	count = host.event_count;
-	number = push(&trainer, 9, 3, true);
-	ck_assert_ptr_null(fake_host_answer(&host, number));
+	fake_host_expect(&host, push(&trainer, 9, 3, false), 0);
+	ck_assert_uint_eq(newest()->step, 8);
 	ck_assert_uint_eq(host.event_count, count);
 	fake_host_wait(&host, 1000);
-	fake_host_expect(&host, number, 0);
+	ck_assert_uint_eq(newest()->step, 9);
 	ck_assert_uint_eq(host.event_count, count + 1);
 	tells(EVENT_VIEWS_REVOKED, 8, "net: 1 reader lost access");
 }

@@ -177,8 +177,8 @@ START_TEST(without_room_an_update_waits_for_a_reader_as_ever)
 		fake_host_expect(&host, number, 0);
 		fake_host_gone(&host, READER);
 	}
-	/* Said once. */
-	ck_assert_uint_eq(host.complaint_count, complaints + 1);
+	/* The lack of memory and the wait for the reader are each logged once. */
+	ck_assert_uint_eq(host.complaint_count, complaints + 2);
 	ck_assert_uint_eq(whole_slots(), 2);
 	bytes_check();
 	/* As soon as there is room, nobody has to wait. */

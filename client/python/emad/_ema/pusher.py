@@ -45,6 +45,8 @@ _STEPS_MAX = 2.0**40
 # A job that has made more optimizer steps before its first update, as with SWA, has too much to lose by an exception.
 _EARLY_STEPS = 10
 
+_READER_WAIT_MS = 1000  # After so long a wait for readers, the daemon warns the job.
+
 T = TypeVar("T")
 
 _log = logging.getLogger("emad")
@@ -370,7 +372,12 @@ class Pusher:
         self.every.set_timed(self._is_timed)
         is_trial = self.every.measure(session.name, cost, self._auto_decay)
         if not (is_trial or self.trouble.warning.is_reported):
-            self.every.watch(session.name, cost, is_due)
+            self.every.watch(session.name, cost, is_due, self._has_waited_for_readers)
+
+    def _has_waited_for_readers(self) -> bool:
+        with contextlib.suppress(Error):
+            return bool((self._session.client.show(self._session.name).get("reader_wait_ms") or 0) >= _READER_WAIT_MS)
+        return False
 
     def _after_call(self) -> None:
         session = self._session

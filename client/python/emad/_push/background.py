@@ -64,6 +64,8 @@ class Background:
         self.in_flight = False
         """Whether a copy may still be reading the tensors, or its result has not been collected yet."""
         self.loan = Loan()
+        self.on_wait: Callable[[], Callable[[], None] | None] = lambda: None
+        """A weak reference to a function that passes on the daemon's warnings during a long wait."""
         self.copy_seconds = 0.0
         """How long the latest push has copied in the calling thread, without the wait for a staging buffer."""
         self._library, self._handle, self._lock = library, handle, lock
@@ -134,6 +136,11 @@ class Background:
             if code != _abi.EMAD_ETIMEOUT:
                 _library.check(code)
                 return
+            self._warn_while_waiting()
+
+    def _warn_while_waiting(self) -> None:
+        if (warn := self.on_wait()) is not None:
+            warn()
 
     @property
     def addresses(self) -> Collection[int]:
@@ -156,6 +163,8 @@ class Background:
             code = self._fence(milliseconds(max(0.0, remaining)))
             if deadline is not None and time.monotonic() >= deadline:
                 _library.check(code)
+            if code:
+                self._warn_while_waiting()
 
     def _fence(self, timeout_ms: int) -> int:
         """Waits up to `timeout_ms` for the running copy. If the copy failed, stores the error for take_failure().

@@ -233,11 +233,15 @@ class Every:
         if self.value > before:
             _log_choice(name, self.value, found)
 
-    def watch(self, name: str, cost: Cost, is_snapshot: bool) -> None:
+    def watch(self, name: str, cost: Cost, is_snapshot: bool, has_waited_for_readers: Callable[[], bool]) -> None:
         """Records the cost of an update after the interval is chosen, and warns once if training is slowed down."""
         if self._pace_warning.is_reported:
             return
-        if (found := self._pace.add(time.monotonic(), cost, is_snapshot, self.value)) is not None:
+        if (found := self._pace.add(time.monotonic(), cost, is_snapshot, self.value)) is None:
+            return
+        if has_waited_for_readers():  # The daemon has warned of that cause, against which every= does not help.
+            self._pace_warning.take()
+        else:
             self._pace_warning.warn(
                 f"'{name}' slows the training down: {_measured(found)}. Pass every={found.every} to update the EMA "
                 f"less often (currently every={self.value}).",

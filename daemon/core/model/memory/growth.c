@@ -3,6 +3,8 @@
  */
 #include "daemon/core/model/memory/growth.h"
 
+#include <string.h>
+
 #include "daemon/core/model/model.h"
 
 enum { PREPARED_BYTES_MIN = 2 * 1024 * 1024 }; /* a smaller slot is made in no time, when an update needs it */
@@ -35,13 +37,20 @@ bool growth_slot_prepare(struct model *model)
 {
 	const uint32_t count = versions_whole_count(&model->versions);
 
-	if (count == slots_needed(model))
-		model->growth.spare_due_ms = 0;
+	model->growth.spare_due_ms[slots_needed(model)] = 0;
 	if (count >= slots_needed(model) || !model_has_known_trainer(model) || growth_lacks_slot(model) ||
 	    model->geometry->slot_bytes < PREPARED_BYTES_MIN)
 		return false;
 	growth_slot_want(&model->growth);
 	return growth_slot_is_coming(&model->growth);
+}
+
+int32_t growth_spare_slot(const struct model *model)
+{
+	const int32_t slot = model_is_available(model) ? versions_spare(&model->versions) : -1;
+
+	/* Where segments cannot have holes, only whole segments can be given back. */
+	return model->grows || slot >= (int32_t)model->base_slot_count ? slot : -1;
 }
 
 bool growth_slot_is_coming(const struct slot_growth *growth)
@@ -52,7 +61,7 @@ bool growth_slot_is_coming(const struct slot_growth *growth)
 void growth_slots_forget(struct slot_growth *growth)
 {
 	growth->wish = GROWTH_NONE;
-	growth->spare_due_ms = 0;
+	memset(growth->spare_due_ms, 0, sizeof growth->spare_due_ms);
 }
 
 void growth_waits(struct stage_growth *growth)

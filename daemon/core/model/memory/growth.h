@@ -10,6 +10,10 @@
  * that nothing has needed for half an hour becomes a hole again. A stage stays until its trainer has gone, because the
  * trainer may write there at any time.
  *
+ * Unless slots= is set, a model has three such base slots, and takes extra ones while several readers hold versions.
+ * These come out of spare memory alone (limits_have_spare), evict no model, and are freed after a minute or as soon as
+ * another order needs the memory. Each gets its segment only then, so it costs no address space or descriptors before.
+ *
  * Loop thread only.
  */
 #pragma once
@@ -17,9 +21,15 @@
 #include <stdbool.h>
 #include <stdint.h>
 
+#include "proto/wire/limits.h"
+
 struct model;
 
-enum { GROWTH_SPARE_MS = 30 * 60 * 1000 };
+enum {
+	GROWTH_BASE_SLOT_COUNT = 3,
+	GROWTH_SPARE_MS = 30 * 60 * 1000,
+	GROWTH_EXTRA_MS = 60 * 1000,
+};
 
 /* Whether a model wants one more slot, or a rank one more stage, and what has come of that. */
 enum growth {
@@ -32,7 +42,8 @@ enum growth {
 struct slot_growth {
 	enum growth wish;      /* for another slot */
 	bool told;             /* the log has said why it is refused */
-	uint64_t spare_due_ms; /* when a slot that is not needed is given back; 0: all are needed */
+	/* By the number of slots that have memory: when one of them is given back; 0: so many are needed. */
+	uint64_t spare_due_ms[SLOT_COUNT_MAX + 1];
 };
 
 /* Whether a rank gets more stages. */
@@ -57,6 +68,9 @@ bool growth_lacks_slot(const struct model *model);
  * changed if the slot is GROWTH_WANTED.
  */
 bool growth_slot_prepare(struct model *model);
+
+/* The slot that the model gives back first; -1: it has none to give. */
+int32_t growth_spare_slot(const struct model *model);
 
 /* Whether a slot has been wanted, and is not there yet. */
 bool growth_slot_is_coming(const struct slot_growth *growth);

@@ -36,7 +36,7 @@ static void generation_fill(const struct model *model, const struct geometry *ge
 	memset(generation, 0, sizeof *generation);
 	strcpy(generation->model, model->name);
 	generation->world = model->world;
-	generation->slot_count = model->slot_count;
+	generation->slot_count = model->base_slot_count;
 	generation->stage_count = model->stage_count;
 	generation->facts = model->facts;
 	if (newest) {

@@ -81,9 +81,9 @@ void segments_order(const struct model *model, struct segment_order *order)
 	memset(order, 0, sizeof *order);
 	order->kind = ORDER_MODEL;
 	order->model = model->id;
-	order->count = 1 + model->slot_count;
+	order->count = 1 + model->base_slot_count;
 	order->memory[0].bytes = layout_head_bytes(model->world, model->stage_count);
-	memcpy(&order->memory[1], model->segments.slots, model->slot_count * sizeof order->memory[0]);
+	memcpy(&order->memory[1], model->segments.slots, model->base_slot_count * sizeof order->memory[0]);
 	snprintf(order->label, sizeof order->label, "emad:%.50s", model->name);
 }
 
@@ -126,9 +126,9 @@ void segments_take_slots(struct model *model, const struct memory *memory)
 	uint32_t hollow = 0;
 
 	for (uint32_t i = 0; i < model->slot_count; i++) {
-		model->segments.slots[i] = memory[i];
-		slots[i] = (void *)memory[i].base;
-		hollow |= (uint32_t)(memory[i].hole_bytes > 0) << i;
+		model->segments.slots[i] = i < model->base_slot_count ? memory[i] : (struct memory){ 0 };
+		slots[i] = (void *)model->segments.slots[i].base;
+		hollow |= (uint32_t)(!slots[i] || model->segments.slots[i].hole_bytes > 0) << i;
 	}
 	versions_finish(&model->versions);
 	versions_init(&model->versions, slots, model->slot_count, hollow, &model->segments.head->leased);
@@ -139,6 +139,9 @@ void segments_slot_make(const struct model *model, const struct geometry *geomet
                      uint32_t index)
 {
 	struct slot_header *slot = (void *)memory->base;
+	/* Once a model has its slots, only they have its description. */
+	const uint8_t *description = geometry->description ? geometry->description
+	                                                   : model->segments.slots[0].base + geometry->description_offset;
 
 	slot->profile_count = geometry->profile_count;
 	for (uint32_t p = 0; p < geometry->profile_count; p++) {
@@ -148,18 +151,56 @@ void segments_slot_make(const struct model *model, const struct geometry *geomet
 	slot->notes_offset = geometry->notes_offset;
 	slot->description_offset = geometry->description_offset;
 	slot->description_bytes = geometry->description_bytes;
-	slot->description_checksum = layout_checksum(geometry->description, geometry->description_bytes);
-	memcpy(memory->base + geometry->description_offset, geometry->description, geometry->description_bytes);
+	slot->description_checksum = layout_checksum(description, geometry->description_bytes);
+	memcpy(memory->base + geometry->description_offset, description, geometry->description_bytes);
 	segment_fill(model, geometry, &slot->segment, SEGMENT_SLOT, memory, index);
 }
 
 void segments_adopt_slots(struct model *model, const struct memory *memory)
 {
-	for (uint32_t i = 0; i < model->slot_count; i++)
+	for (uint32_t i = 0; i < model->base_slot_count; i++)
 		segments_slot_make(model, model->geometry, &memory[i], i);
 	FAILPOINT("slots-made");
 	geometry_forget_description(model->geometry);
 	segments_take_slots(model, memory);
+}
+
+void segments_take_extra(struct model *model, uint32_t slot, const struct memory *memory)
+{
+	model->segments.slots[slot] = *memory;
+	versions_set_extra(&model->versions, slot, (void *)memory->base);
+	if (memory->base && memory->hole_bytes == 0)
+		versions_fill(&model->versions, slot);
+}
+
+int segments_adopt_extra(struct model *model, uint32_t slot, const struct memory *memory, const struct host *host)
+{
+	int code;
+
+	segments_slot_make(model, model->geometry, memory, slot);
+	segments_take_extra(model, slot, memory);
+	/* The next daemon must find every slot that an update may write. */
+	code = saved_state_write(model);
+	if (code)
+		segments_slot_free(model, slot, host);
+	return code;
+}
+
+void segments_slot_free(struct model *model, uint32_t slot, const struct host *host)
+{
+	struct memory memory = model->segments.slots[slot];
+
+	versions_hollow(&model->versions, slot);
+	holes_slot(model->geometry, &memory);
+	/* An extra slot becomes a hole too, because a former reader may keep it mapped. */
+	host->memory_hollow(host->context, &memory);
+	if (slot < model->base_slot_count) {
+		model->segments.slots[slot] = memory;
+		return;
+	}
+	segments_take_extra(model, slot, &(struct memory){ 0 });
+	saved_state_note(model);
+	host->memory_drop(host->context, &memory);
 }
 
 void segments_take_head(struct model *model, const struct memory *memory)
@@ -177,7 +218,7 @@ void segments_adopt(struct model *model, struct segment_order *order)
 	segments_take_head(model, &order->memory[0]);
 	snprintf(model->segments.head->name, sizeof model->segments.head->name, "%s", model->name);
 	model->segments.head->world = model->world;
-	model->segments.head->slot_count = model->slot_count;
+	model->segments.head->slot_count = model->base_slot_count;
 	model->segments.head->stage_count = model->stage_count;
 	model->segments.head->checksum = head_header_checksum(model->segments.head);
 	segment_fill(model, model->geometry, &model->segments.head->segment, SEGMENT_HEAD, &model->segments.head_memory, 0);

@@ -76,6 +76,16 @@ void segments_slot_make(const struct model *model, const struct geometry *geomet
 /* Takes new slots of the model's geometry, in the place of the former ones, which have been given back. */
 void segments_adopt_slots(struct model *model, const struct memory *memory);
 
+/*
+ * segments_take_extra: gives an extra slot its memory, or only its size while it is ordered, or nothing.
+ * segments_adopt_extra: takes the new segment of an extra slot, also on failure. -ENOMEM.
+ */
+void segments_take_extra(struct model *model, uint32_t slot, const struct memory *memory);
+int segments_adopt_extra(struct model *model, uint32_t slot, const struct memory *memory, const struct host *host);
+
+/* Gives back the memory of a slot that nobody uses, and the segment of an extra one. */
+void segments_slot_free(struct model *model, uint32_t slot, const struct host *host);
+
 /* Frees the stage of a rank whose trainer has gone and that has nothing pending. True when it was freed. */
 bool segments_stage_sweep(struct model *model, uint32_t rank, const struct host *host);
 

@@ -137,19 +137,30 @@ static bool is_writable(const struct versions *versions, uint32_t slot)
 	return (int32_t)slot != versions->current && (int32_t)slot != versions->former && !(versions->hollow >> slot & 1);
 }
 
-/* The slot that is free first: unleased before leased, older before newer. */
+/* Orders two slots that are equally free: an update takes a base slot before an extra one, and else the older one. */
+static bool is_taken_before(const struct versions *versions, uint32_t slot, uint32_t other)
+{
+	const uint32_t is_extra = versions->extra >> slot & 1, is_other_extra = versions->extra >> other & 1;
+
+	if (is_extra != is_other_extra)
+		return is_other_extra;
+	return versions->slots[slot]->version < versions->slots[other]->version;
+}
+
+/* The slot that is free first: unleased before leased. */
 static uint32_t slot_first_due(const struct versions *versions, uint64_t lease_min_ms, uint64_t *ret_due_ms)
 {
 	uint32_t best = UINT32_MAX;
 	uint64_t best_due_ms = UINT64_MAX;
 
 	for (uint32_t i = 0; i < versions->slot_count; i++) {
-		uint64_t due_ms = versions_due_ms(versions, i, lease_min_ms);
+		uint64_t due_ms;
 
 		if (!is_writable(versions, i))
 			continue;
+		due_ms = versions_due_ms(versions, i, lease_min_ms);
 		if (best == UINT32_MAX || due_ms < best_due_ms ||
-		    (due_ms == best_due_ms && versions->slots[i]->version < versions->slots[best]->version)) {
+		    (due_ms == best_due_ms && is_taken_before(versions, i, best))) {
 			best = i;
 			best_due_ms = due_ms;
 		}
@@ -186,19 +197,41 @@ int versions_begin(struct versions *versions, uint64_t lease_min_ms, uint32_t *r
 	return 0;
 }
 
+/* The slots that have memory and that nobody uses, as bits. */
+static uint32_t free_slots(const struct versions *versions)
+{
+	uint32_t slots = 0;
+
+	for (uint32_t i = 0; i < versions->slot_count; i++)
+		if (is_writable(versions, i) && (int32_t)i != versions->writing && versions_lease_count(versions, i) == 0)
+			slots |= 1U << i;
+	return slots;
+}
+
+uint32_t versions_spare_count(const struct versions *versions)
+{
+	const uint32_t count = (uint32_t)__builtin_popcount(free_slots(versions));
+
+	return count > 0 && versions->writing < 0 ? count - 1 : count;
+}
+
 int32_t versions_spare(const struct versions *versions)
 {
-	uint32_t free_count = 0;
+	uint32_t slots = versions_spare_count(versions) > 0 ? free_slots(versions) : 0;
 	int32_t oldest = -1;
 
-	for (uint32_t i = 0; i < versions->slot_count; i++) {
-		if (!is_writable(versions, i) || (int32_t)i == versions->writing || versions_lease_count(versions, i) > 0)
-			continue;
-		free_count++;
-		if (oldest < 0 || versions->slots[i]->version < versions->slots[oldest]->version)
+	if (slots & versions->extra)
+		slots &= versions->extra;
+	for (uint32_t i = 0; i < versions->slot_count; i++)
+		if (slots >> i & 1 && (oldest < 0 || versions->slots[i]->version < versions->slots[oldest]->version))
 			oldest = (int32_t)i;
-	}
-	return free_count > (versions->writing < 0 ? 1U : 0U) ? oldest : -1;
+	return oldest;
+}
+
+void versions_set_extra(struct versions *versions, uint32_t slot, struct slot_header *header)
+{
+	versions->slots[slot] = header;
+	versions->extra = header ? versions->extra | 1U << slot : versions->extra & ~(1U << slot);
 }
 
 void versions_fill(struct versions *versions, uint32_t slot)
@@ -319,6 +352,8 @@ int versions_resume(struct versions *versions, uint64_t leased, uint64_t peer, u
 	for (uint32_t i = 0; i < versions->slot_count; i++) {
 		struct slot_header *slot = versions->slots[i];
 
+		if (!slot)
+			continue;
 		if (slot->checksum != slot_header_checksum(slot))
 			atomic_store_explicit(&slot->version, 0, memory_order_relaxed);
 		if (slot->version == 0 || (newest && slot->version <= newest->version))

@@ -32,10 +32,11 @@ struct versions {
 	uint32_t slot_count;
 	/*
 	 * Borrowed from the model's memory. Behind the slots the old average: a version that is read and never
-	 * written.
+	 * written. An extra slot (growth.h) is NULL while it has no segment, and hollow.
 	 */
 	struct slot_header *slots[SLOT_COUNT_MAX + 1];
 	uint32_t hollow; /* slots that have no memory for a version, as bits by index: no update takes them */
+	uint32_t extra;  /* extra slots that have a segment, as bits: updates take them last, and they are freed first */
 	int32_t current; /* slot of the newest version, -1 for none */
 	int32_t writing; /* slot that an update fills, -1 for none */
 	int32_t former;  /* slot of an earlier version that no update takes, leased or not, -1 for none */
@@ -69,9 +70,10 @@ void versions_hand_on(struct versions *versions);
 const struct slot_header *versions_newest(const struct versions *versions);
 
 /*
- * A slot that updates could do without: without it, there is still one to write into beside the current version and the leased
- * slots. -1: there is none.
+ * versions_spare_count: how many slots updates could do without, and still have one to write into beside the current
+ * version and the leased slots. versions_spare: which of them is freed first; -1: there is none.
  */
+uint32_t versions_spare_count(const struct versions *versions);
 int32_t versions_spare(const struct versions *versions);
 
 /* Keeps the version in that slot from now on, in the place of the one that was kept before; -1: keeps none. */
@@ -83,6 +85,9 @@ uint32_t versions_whole_count(const struct versions *versions);
 /* versions_hollow: a slot that nobody leases has lost its memory, and what was in it. versions_fill: it has memory again. */
 void versions_hollow(struct versions *versions, uint32_t slot);
 void versions_fill(struct versions *versions, uint32_t slot);
+
+/* An extra slot has got its segment, or has lost it (NULL). It is hollow then, too, until versions_fill. */
+void versions_set_extra(struct versions *versions, uint32_t slot, struct slot_header *header);
 
 /* Whether the peer has a lease on the slot. */
 bool versions_holds(const struct versions *versions, uint64_t peer, uint32_t slot);

@@ -60,6 +60,9 @@ struct trainer {
 	bool asked_told;          /* the trainer has heard of that */
 	bool room_told;           /* it has been warned that disk space is short */
 	bool disk_told;           /* the trainer has been warned that checkpoints fail, and not that they work again */
+	uint64_t reader_wait_ms;  /* of rank 0: how long the job has waited for readers (reader_wait.h) */
+	uint32_t warned_readers;  /* of rank 0: how many readers the job's warning names; 0: none is due */
+	bool readers_told;        /* the answer to a push or a flush has had that warning */
 	struct recognition recognition;
 	struct passed passed;
 	uint64_t first_step_bytes; /* that the trainers of all ranks take for the first step of their training; 0: not known, or it is over */

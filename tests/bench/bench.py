@@ -40,6 +40,7 @@ import rows_lightning  # noqa: E402
 import rows_memory  # noqa: E402
 import rows_publish  # noqa: E402
 import rows_ranks  # noqa: E402
+import rows_readers  # noqa: E402
 import rows_service  # noqa: E402
 import rows_shared  # noqa: E402
 import rows_steps  # noqa: E402
@@ -52,6 +53,7 @@ from stand import Daemon, Row  # noqa: E402
 
 GROUPS: Dict[str, Callable[[bool], List[Row]]] = {
     "steps": rows_steps.rows,
+    "readers": rows_readers.rows,
     "lightning": rows_lightning.rows,
     "run": rows_whole_run.rows,
     "trainer": rows_trainer.rows,
@@ -79,6 +81,7 @@ GROUPS: Dict[str, Callable[[bool], List[Row]]] = {
 
 TITLES = {
     "steps": "Whole training steps", "trainer": "What a training step pays", "host": "Host memory",
+    "readers": "Whole training steps beside readers",
     "lightning": "Whole training steps under Lightning", "run": "A whole run under Lightning",
     "c": "A training loop in C",
     "teacher": "A training that needs the average in each step", "tensors": "Processor time with many tensors",

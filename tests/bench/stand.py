@@ -112,7 +112,7 @@ class Daemon:
     def __init__(
         self,
         workers: int = 0,
-        slots: int = 3,
+        slots: Optional[int] = 3,
         stages: int = 2,
         keeps: bool = False,
         outlived: bool = False,
@@ -133,9 +133,10 @@ class Daemon:
         config = self.folder / "emad.conf"
         state = f"state-dir={self.folder}/state\n" if keeps else ""
         segments = f"segments-dir={self.segments}\n" if outlived else ""
+        slots_line = "" if slots is None else f"slots={slots}\n"
         config.write_text(
             f"[daemon]\nruntime-dir={self.folder}\nworkers={workers}\n{state}{segments}\n"
-            f"[limits]\nslots={slots}\nstages={stages}\n{limits}\n[checkpoint]\ncheckpoint-interval=0\n"
+            f"[limits]\n{slots_line}stages={stages}\n{limits}\n[checkpoint]\ncheckpoint-interval=0\n"
             + ("\n[http]\nhttp-listen=127.0.0.1:0\n" if http else "")
             + more
         )

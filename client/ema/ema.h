@@ -11,6 +11,13 @@
 
 #define EMA_PROFILE "ema"
 
+enum {
+	EMA_RANKS_WARNING_MS = 10000,
+	EMA_NEWS_MS = 500, /* between two looks for a warning during a long wait */
+	/* This byte of a record's lineage, behind its text, is 1 if all missed steps were skipped on purpose. */
+	EMA_RECORD_SKIPPED_AT = 478,
+};
+
 /* Belongs to one thread at a time. */
 struct emad_ema {
 	char name[MODEL_NAME_BYTES_MAX + 1];
@@ -22,6 +29,7 @@ struct emad_ema {
 	struct emad_trainer *trainer; /* owned */
 
 	uint64_t step;             /* calls of emad_ema_update since the run began */
+	uint64_t due_step;         /* the latest of them without EMAD_EMA_SKIP */
 	struct emad_score read;    /* the version that was read since the last update; its `version` is 0 for none */
 	uint64_t pushed_instance;  /* the daemon process at the time of the last update */
 	uint64_t flushed_instance; /* the same, for the last update that is known to be decided */
@@ -36,6 +44,12 @@ struct emad_ema {
 		char warning[512];
 	} seen; /* of the trainer, so that only changes are reported */
 };
+
+/* Whether a record stands for a checkpoint that was written although emad_ema_save had failed. */
+static inline bool ema_record_lacks_values(const struct emad_ema_record *record)
+{
+	return record->missed == record->step && !record->lineage[0];
+}
 
 /* Registers the trainer, and gives the EMA the values in shards.pushed. record NULL: a new run. */
 int ema_start(struct emad_ema *ema, const char *profile, const struct emad_ema_record *record);

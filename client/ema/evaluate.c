@@ -26,37 +26,37 @@ struct emad_watch {
 	char model[MODEL_NAME_BYTES_MAX + 1];
 	struct emad_due due;
 	uint64_t ignored_us;     /* when the version was published that EMAD_WATCH_ONLY_NEW ignores; 0: none */
+	uint64_t idle_us;        /* the same for the version that the last look found without a trainer */
 	struct emad_score taken; /* the version that was opened last; zeros: none */
 	struct emad_view *view;  /* owned; of that version, or NULL */
 };
 
 struct run_state {
 	uint64_t step, published_us; /* of the newest version; zeros: there is none */
-	uint64_t resumed_step;       /* from which training has last resumed; 0: it has not */
+	char lineage[LINEAGE_TEXT_BYTES];
 	bool has_ended;
+	bool is_trained;     /* a trainer has the run, or is expected back after a restart of the daemon */
+	bool is_provisional; /* a job has loaded a state, and has not updated it yet */
 };
-
-static uint64_t resumed_step(struct json_slice quoted)
-{
-	struct lineage lineage;
-
-	if (quoted.bytes < 2 || !lineage_parse(quoted.text + 1, quoted.bytes - 2, &lineage) || lineage.count < 2)
-		return 0;
-	return lineage_fork_step(&lineage);
-}
 
 static int state_request(struct emad_client *client, const char *model, struct run_state *ret_state)
 {
 	char *json = NULL;
 	const int code = emad_show_json(client, model, -1, &json);
-	const struct json_slice shown = json_slice_of(json);
+	const struct json_slice shown = json_slice_of(json), node = json_slice_member(shown, "node");
+	struct json_slice ranks = json_slice_member(shown, "ranks"), row;
 
 	*ret_state = (struct run_state){
 		.step = json_slice_number(json_slice_member(shown, "step"), 0),
 		.published_us = json_slice_number(json_slice_member(shown, "last_update_us"), 0),
-		.resumed_step = resumed_step(json_slice_member(shown, "lineage")),
 		.has_ended = json_slice_is(json_slice_member(shown, "closed"), "true"),
+		.is_trained = node.bytes > 0 && !json_slice_is(node, "null"),
+		.is_provisional = json_slice_is(json_slice_member(shown, "provisional"), "true"),
 	};
+	if (!json_slice_string(json_slice_member(shown, "lineage"), ret_state->lineage, sizeof(ret_state->lineage)))
+		ret_state->lineage[0] = '\0';
+	while (json_slice_next(&ranks, &row))
+		ret_state->is_trained |= json_slice_is(json_slice_member(row, "attached"), "true");
 	emad_free(json);
 	return code;
 }
@@ -117,6 +117,7 @@ static int next_once(struct emad_watch *watch, int timeout_ms)
 {
 	struct run_state state;
 	const int code = state_request(watch->client, watch->model, &state);
+	const bool is_idle = !state.is_trained && !state.is_provisional;
 
 	if (code)
 		return code;
@@ -124,9 +125,13 @@ static int next_once(struct emad_watch *watch, int timeout_ms)
 		return error_set(EMAD_ENOVERSION, "it has no new version");
 	if (state.has_ended)
 		return state.published_us == watch->taken.published_us ? 0 : version_take(watch, 0, timeout_ms);
-	/* After training has gone back, the multiples beyond that step are due again. */
-	if (emad_due_see(&watch->due, state.step))
-		(void)emad_due_take(&watch->due, state.resumed_step);
+	if (!state.is_provisional && emad_due_see(&watch->due, state.step))
+		emad_due_resume(&watch->due, state.lineage);
+	/* The last version of an interrupted run is due. A trainer may push without a connection, so look twice. */
+	if (is_idle && watch->idle_us == state.published_us &&
+	    (!watch->taken.version || watch->taken.step != state.step))
+		watch->due.step = state.step;
+	watch->idle_us = is_idle ? state.published_us : 0;
 	return version_take(watch, watch->due.step, timeout_ms);
 }
 

@@ -88,7 +88,7 @@ static int ema_init(struct emad_ema *ema, const struct emad_tensor *tensors, siz
 		return error_set(-ENOMEM, "out of memory");
 	code = shards_init(&ema->shards, tensors, tensor_count, ema->rank, profile);
 	if (!code)
-		code = shards_take(&ema->shards, record ? options->saved : data);
+		code = shards_take(&ema->shards, record && !ema_record_lacks_values(record) ? options->saved : data);
 	if (!code)
 		code = daemon_connect(ema, options);
 	if (!code)

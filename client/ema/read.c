@@ -28,7 +28,7 @@ static int record_fill(const struct emad_ema *ema, struct emad_view *view, struc
 		lineage[0] = '\0';
 	emad_free(json);
 	/* A record has room for the latest branches only. */
-	while (strlen(latest) >= sizeof(record->lineage) || *latest == ',')
+	while (strlen(latest) >= EMA_RECORD_SKIPPED_AT || *latest == ',')
 		latest += *latest == ',' ? 1 : strcspn(latest, ",");
 	*record = (struct emad_ema_record){
 		.step = ema->step,
@@ -37,6 +37,7 @@ static int record_fill(const struct emad_ema *ema, struct emad_view *view, struc
 		.calls = calls ? json_slice_real(json_slice_of(calls)) : 0,
 	};
 	strcpy(record->lineage, latest);
+	record->lineage[EMA_RECORD_SKIPPED_AT] = (char)(record->missed > 0 && info.step >= ema->due_step);
 	return 0;
 }
 
@@ -103,6 +104,8 @@ int emad_ema_save(struct emad_ema *ema, void *const *saved, struct emad_ema_reco
 	code = read_patiently(ema, saved, &record);
 	if (!code)
 		*ret_record = record;
+	else if (code != EMAD_EARGUMENT && code != EMAD_EFORKED)
+		ema_warn(ema, "the EMA of step %" PRIu64 " could not be saved: %s", ema->step, emad_error());
 	return code;
 }
 

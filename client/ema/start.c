@@ -94,17 +94,60 @@ static int run_choose(const struct emad_ema *ema, const struct emad_ema_record *
 	return code;
 }
 
-static int run_register(struct emad_ema *ema, const char *profile, const struct emad_ema_record *record)
+/* How much of the daemon's message is the cause. Its advice is for trainers that choose how they resume. */
+static int cause_bytes(const char *message)
+{
+	const char *end = strstr(message, "resume=");
+
+	while (end && end > message && *end != ';' && *end != '.')
+		end--;
+	return end ? (int)(end - message) : (int)strlen(message);
+}
+
+/* A record has one profile, so a resume ends those that 'emactl profile set' has added. shown: the run before. */
+static void profiles_warn(const struct emad_ema *ema, const char *shown)
+{
+	struct json_slice profiles = json_slice_member(json_slice_of(shown), "profiles"), row;
+	char name[PROFILE_NAME_BYTES_MAX + 1];
+
+	while (json_slice_next(&profiles, &row))
+		if (json_slice_string(json_slice_member(row, "name"), name, sizeof(name)) &&
+		    strcmp(name, EMA_PROFILE) != 0)
+			ema_warn(ema,
+				 "the resume drops the profile '%s', which a record lacks: see 'emactl history %s'",
+				 name, shell_word(ema->name).text);
+}
+
+/* Returns when all ranks have opened the EMA, or warns after a while. The wait for them is long. */
+static void ranks_await(const struct emad_ema *ema)
+{
+	const int64_t until_ms = wait_deadline(EMA_RANKS_WARNING_MS);
+	uint64_t count;
+
+	do {
+		char *json = NULL;
+
+		(void)emad_show_json(ema->client, ema->name, -1, &json);
+		count = json_slice_number(json_slice_member(json_slice_of(json), "ranks_attached"), ema->world);
+		emad_free(json);
+	} while (count < ema->world && wait_between(until_ms));
+	if (count < ema->world)
+		ema_warn(ema, "waiting for other ranks. All need one daemon: on several nodes, set options.url to it");
+}
+
+static int run_register(struct emad_ema *ema, const char *profile, const struct emad_ema_record *record,
+			uint64_t start_step)
 {
 	struct emad_trainer_options options = {
 		.profiles = &profile,
 		.profile_count = 1,
-		.start_step = record ? record->step - record->missed : 0,
+		.start_step = start_step,
 		.rank = ema->rank,
 		.world = ema->world,
 		.stride = 1,
 	};
 	uint64_t stored_step = 0;
+	char *before = NULL;
 	bool resumes = false;
 	int code = name_take(ema, &stored_step);
 
@@ -115,13 +158,19 @@ static int run_register(struct emad_ema *ema, const char *profile, const struct 
 	/* A failed start restores the stored run. Without room for the note, that run stays archived. */
 	if (!resumes && stored_step > 0)
 		(void)emad_undo(ema->client, ema->name, EMAD_UNDO_BEGIN, 0, -1, NULL, NULL);
+	if (resumes)
+		(void)emad_show_json(ema->client, ema->name, -1, &before);
 	options.resume = resumes ? EMAD_RESUME_ADAPT : EMAD_RESUME_NEVER;
 	options.rewind = resumes ? EMAD_REWIND_RESTORE : EMAD_REWIND_REFUSE;
 	code = emad_trainer_open_restoring(ema->client, ema->name, ema->shards.registered, ema->shards.entry_count,
 					   &options, record ? record->lineage : NULL, 0, &ema->trainer);
+	if (!code)
+		profiles_warn(ema, before);
+	emad_free(before);
 	if (code == EMAD_EMANIFEST && ema->world > 1)
-		return error_set(code, "all ranks must list the same tensors, as shards or EMAD_TENSOR_REPLICATED: %s",
-				 emad_error());
+		return error_set(code,
+				 "all ranks must list the same tensors, as shards or EMAD_TENSOR_REPLICATED: %.*s",
+				 cause_bytes(emad_error()), emad_error());
 	if (!code && !resumes && stored_step > 0)
 		ema_warn(ema,
 			 "a new run replaces the one at step %" PRIu64 "; 'emactl history %s' lists the archived runs",
@@ -130,17 +179,16 @@ static int run_register(struct emad_ema *ema, const char *profile, const struct 
 }
 
 /* The values are seeded at their own step, so that the next update counts for the missed ones, too. */
-static int saved_seed(const struct emad_ema *ema, const struct emad_ema_record *record,
+static int saved_seed(const struct emad_ema *ema, const struct emad_ema_record *record, uint64_t step,
 		      struct emad_push_result *ret_result)
 {
-	const uint64_t step = record->step - record->missed;
 	const struct emad_seed_options options = {
 		.profile = EMA_PROFILE,
 		.step = step,
 		.updates = record->lineage[0] ? record->updates : step,
 		/* A count of calls makes `swa` a weighted mean, which rounds differently. */
 		.calls = record->calls == (double)record->updates ? 0 : record->calls,
-		.dtype = EMAD_AS_F32,
+		.dtype = ema_record_lacks_values(record) ? EMAD_DTYPE_KEPT : EMAD_AS_F32,
 	};
 
 	return emad_seed(ema->trainer, &options, ema->shards.pushed, -1, ret_result);
@@ -148,12 +196,16 @@ static int saved_seed(const struct emad_ema *ema, const struct emad_ema_record *
 
 int ema_start(struct emad_ema *ema, const char *profile, const struct emad_ema_record *record)
 {
+	const bool lacks_values = record && ema_record_lacks_values(record);
+	const uint64_t step = record ? record->step - (lacks_values ? 0 : record->missed) : 0;
 	struct emad_push_result result;
-	int code = run_register(ema, profile, record);
+	int code = run_register(ema, profile, record, step);
 
 	if (code)
 		return code;
-	code = record ? saved_seed(ema, record, &result)
+	if (ema->world > 1 && ema->ranks_ms > EMA_RANKS_WARNING_MS)
+		ranks_await(ema);
+	code = record ? saved_seed(ema, record, step, &result)
 		      : emad_push(ema->trainer, 0, ema->shards.pushed, EMAD_PUSH_WAIT, -1, &result);
 	if (code == EMAD_ETIMEOUT && ema->world > 1)
 		return error_set(code, "not all %u ranks have opened '%s' in time, at one daemon and with one record",
@@ -165,6 +217,9 @@ int ema_start(struct emad_ema *ema, const char *profile, const struct emad_ema_r
 				 ema->name, result.refusal);
 	(void)emad_undo(ema->client, ema->name, EMAD_UNDO_CANCEL, 0, -1, NULL, NULL);
 	ema->step = record ? record->step : 0;
+	ema->due_step = record && record->lineage[EMA_RECORD_SKIPPED_AT] == 1 ? step : ema->step;
+	if (lacks_values)
+		ema_warn(ema, "the checkpoint of step %" PRIu64 " has no EMA, so it restarts from the weights", step);
 	ema->pushed_instance = ema->client->instance;
 	/* A daemon that died before this write would lose the resumed EMA. It warns by itself if writes keep failing.
 	 */

@@ -6,6 +6,7 @@
 #include "client/connection/client.h"
 #include "client/connection/error.h"
 #include "client/connection/wait.h"
+#include "client/files/json_slice.h"
 #include "proto/util/shell_word.h"
 
 #include <inttypes.h>
@@ -28,7 +29,7 @@ void ema_warn(const struct emad_ema *ema, const char *format, ...)
 
 void ema_warn_missed(struct emad_ema *ema, uint64_t step)
 {
-	if (step == ema->step)
+	if (step >= ema->due_step)
 		ema->failure_count = ema->refusal_count = 0;
 	else
 		ema_warn(ema,
@@ -92,13 +93,30 @@ int ema_check(const struct emad_ema *ema)
 	return error_report(ema ? client_check(ema->client, &reason) : EMAD_EARGUMENT, &reason);
 }
 
+/* Warns once in a wait if it is for another rank, and has lasted until *due_ms. */
+static void warn_late_rank(const struct emad_ema *ema, int64_t *due_ms)
+{
+	char awaited[128], *json;
+
+	if (ema->world == 1 || wait_left_ms(*due_ms) > 0 || emad_show_json(ema->client, ema->name, EMA_NEWS_MS, &json))
+		return;
+	*due_ms = wait_deadline(-1);
+	if (json_slice_string(json_slice_member(json_slice_of(json), "waits_for"), awaited, sizeof(awaited)) &&
+	    strncmp(awaited, "rank", strlen("rank")) == 0)
+		ema_warn(ema, "waiting for %s. All ranks must update at the same steps, and need one daemon", awaited);
+	emad_free(json);
+}
+
 /* Calls emad_fence or emad_settle without a limit. The push that they wait for has its own. */
 static int push_await(struct emad_ema *ema, int (*await)(struct emad_trainer *, int))
 {
+	int64_t warning_ms = wait_deadline(EMA_RANKS_WARNING_MS);
 	int code;
 
-	while ((code = await(ema->trainer, -1)) == EMAD_ETIMEOUT)
-		continue;
+	while ((code = await(ema->trainer, EMA_NEWS_MS)) == EMAD_ETIMEOUT) {
+		warn_news(ema, "");
+		warn_late_rank(ema, &warning_ms);
+	}
 	return code;
 }
 
@@ -123,15 +141,17 @@ int emad_ema_update(struct emad_ema *ema, void *const *data, unsigned flags)
 {
 	int code = ema_check(ema);
 
-	if (!code && (flags & ~(unsigned)EMAD_EMA_BACKGROUND))
+	if (!code && (flags & ~(unsigned)(EMAD_EMA_BACKGROUND | EMAD_EMA_SKIP)))
 		code = error_set(EMAD_EARGUMENT, "unknown flags %#x", flags);
+	if (!code && (flags & EMAD_EMA_SKIP))
+		return emad_push_pass(ema->trainer, ++ema->step);
 	if (code || (code = shards_take(&ema->shards, data)) != 0)
 		return code;
 	code = push_await(ema, emad_settle);
 	/* The fence collects a failure of the previous push, which would otherwise fail this one, too. */
 	if (emad_ema_fence(ema) == EMAD_EFENCED)
 		return EMAD_EFENCED;
-	ema->step++;
+	ema->due_step = ++ema->step;
 	ema->pushed_instance = ema->client->instance;
 	ema->read.version = 0;
 	if (!code)
@@ -155,6 +175,7 @@ static int flush_once(struct emad_ema *ema, int timeout_ms)
 int ema_flush(struct emad_ema *ema)
 {
 	const int64_t until_ms = wait_deadline(ema->ranks_ms);
+	int64_t warning_ms = wait_deadline(EMA_RANKS_WARNING_MS);
 	struct emad_daemon daemon;
 	int code;
 
@@ -167,6 +188,7 @@ int ema_flush(struct emad_ema *ema)
 			return code;
 		if (wait_left_ms(until_ms) == 0)
 			return EMAD_ETIMEOUT;
+		warn_late_rank(ema, &warning_ms);
 	}
 	if (!code)
 		ema->flushed_instance = ema->pushed_instance;

@@ -353,7 +353,7 @@ static void warnings_write(struct emad_tune *tune, const struct emad_trial *best
 			&tune->snapshot_warning, 0,
 			"the search result may be inaccurate: %zu snapshot%s too few. The EMA of relative length "
 			"%g (%s) was approximated with an error of %.1f %%. In the next run, pass a smaller posthoc= "
-			"interval",
+			"interval, or in C a smaller snapshot=",
 			tune->step_count, tune->step_count == 1 ? " is" : "s are", worst->std,
 			worst == best ? "the best" : "close to the best", 100 * worst->error);
 }

@@ -3,6 +3,10 @@
  */
 #include "client/emad.h"
 
+#include "proto/util/lineage.h"
+
+#include <string.h>
+
 /* The first multiple of due->every behind a step; UINT64_MAX if there is none. */
 static uint64_t multiple_behind(const struct emad_due *due, uint64_t step)
 {
@@ -39,4 +43,15 @@ int emad_due_see(struct emad_due *due, uint64_t newest)
 		emad_due_begin(due, due->every, due->until, newest);
 	due->seen = newest;
 	return went_back;
+}
+
+void emad_due_resume(struct emad_due *due, const char *lineage)
+{
+	struct lineage parsed;
+	const bool has_resumed =
+		lineage && lineage_parse(lineage, strlen(lineage), &parsed) && lineage_fork_step(&parsed) <= due->seen;
+	const uint64_t passed = multiple_behind(due, has_resumed ? lineage_fork_step(&parsed) : 0);
+
+	if (passed < due->step)
+		due->step = passed;
 }

@@ -65,7 +65,7 @@ static void notes_print(const struct emactl *emactl, const struct emad_sum *sum)
 	if (sum->error > POSTHOC_ERROR_NOTED)
 		output_note(emactl,
 		            "this result only approximates the requested EMA (error %s %%): in the next run, take "
-		            "more snapshots by passing a smaller posthoc= interval",
+		            "more snapshots by passing a smaller posthoc= interval, or in C a smaller snapshot=",
 		            format_real(100 * sum->error, ERROR_DIGITS).text);
 }
 

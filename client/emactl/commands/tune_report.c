@@ -187,6 +187,8 @@ static void verdict_print(const struct tune_report *report)
 	table_write_safe(stdout, report->advice);
 	printf(" in place of the decay and warm-up. The snapshots approximated that EMA with an error of %.1f %%.\n",
 	       100 * best->error);
+	if (strncmp(report->advice, "profiles=", strlen("profiles=")) == 0)
+		printf("In C, set options.schedule to that schedule.\n");
 }
 
 /* Prints a space and one argument of a command, in quotes if a shell needs them. */

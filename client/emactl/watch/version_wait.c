@@ -331,12 +331,13 @@ static int resume_judge(struct version_wait *versions, const json_t *row)
 }
 
 /* By now training may be some steps past the one from which it has resumed, so the run's lineage names that. */
-static void rollback_report(const struct version_wait *versions, uint64_t step)
+static void rollback_follow(struct version_wait *versions, uint64_t step)
 {
 	json_t *shown = details_ask(versions);
 	const char *text = json_string_value(json_object_get(shown, "lineage"));
 	struct lineage lineage;
 
+	emad_due_resume(&versions->due, text);
 	if (text && lineage_parse(text, strlen(text), &lineage) && lineage_fork_step(&lineage) <= step)
 		output_note(versions->emactl, "training was rolled back to step %" PRIu64, lineage_fork_step(&lineage));
 	else
@@ -354,7 +355,7 @@ static int run_look(struct version_wait *versions)
 	int status;
 
 	if (json_is_integer(value) && emad_due_see(&versions->due, step))
-		rollback_report(versions, step);
+		rollback_follow(versions, step);
 	if (json_is_integer(value) && is_finished(versions, row)) {
 		status = finish_judge(versions, row);
 	} else {

@@ -305,8 +305,10 @@ def _look(daemons: Sequence[Connection], model: str, due: CDue, end: _End) -> No
         end.see(model, None, due)  # the step of a loaded state says nothing about the training before an update
         return
     steps = [row["step"] for row in rows if row is not None and row["step"] is not None]
-    if len(steps) == len(rows):
-        _library.load().emad_due_see(byref(due), min(steps))
+    if len(steps) == len(rows) and _library.load().emad_due_see(byref(due), min(steps)):
+        with contextlib.suppress(AwayError, ShutdownError, NoModelError, EmadTimeoutError):
+            lineage = daemons[0].show(model, daemons[0].timeout).get("lineage") or ""
+            _library.load().emad_due_resume(byref(due), lineage.encode())
     if end.is_awaited and any(row and "closed" not in row for row in rows):
         raise VersionError("this daemon is too old for until_end: upgrade it, or pass until_step")
     if len(set(steps)) == 1 and all(end.is_finished(row, due.until) for row in rows):

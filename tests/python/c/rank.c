@@ -67,6 +67,7 @@ static int answer(int code, const struct buffers *buffers)
 static void on_warning(void *stream, const char *text)
 {
 	fprintf(stream, "warning %s\n", text);
+	fflush(stream);
 }
 
 static void tensor_add(void)
@@ -167,6 +168,8 @@ int main(void)
 			ema_open();
 		else if (strcmp(command, "update") == 0)
 			ema_update();
+		else if (strcmp(command, "skip") == 0)
+			answer(emad_ema_update(ema, NULL, EMAD_EMA_SKIP), NULL);
 		else if (strcmp(command, "read") == 0)
 			answer(emad_ema_read(ema, copy.data), &copy);
 		else if (strcmp(command, "save") == 0)

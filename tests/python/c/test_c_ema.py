@@ -10,9 +10,9 @@ import subprocess
 from dataclasses import replace
 
 import pytest
-from c_model import WHOLE, Ema, rounded, weights_of
+from c_model import WHOLE, Ema, Entry, rounded, weights_of
 from c_ranks import Checkpoint, Host, Job, Rank, assert_same, host  # noqa: F401
-from conftest import ROOT
+from conftest import BUILD, ROOT
 from emad._base import abi
 
 SCHEDULES = re.findall(r"^\| \[`([\w-]+)`\]", (ROOT / "proto/SCHEDULES.md").read_text(), re.M)
@@ -66,6 +66,65 @@ def test_every_schedule_resumes_exactly(host: Host, schedule: str) -> None:
     if schedule.startswith("optax"):  # It recomputes its correction, as the guide says.
         assert found.pop("F64") == pytest.approx(wanted["F64"], abs=1e-14, rel=0)
     assert_same({**wanted, **found}, wanted)
+
+
+@pytest.mark.parametrize("world", [1, 2])
+def test_a_failed_save_warns_and_its_checkpoint_resumes(host: Host, world: int) -> None:
+    job = with_a_short_timeout(host, world).train(3)
+    host.daemon.stop()
+    for rank in job.ranks:
+        rank.send("save")
+        assert rank.code() in (abi.EMAD_EAWAY, abi.EMAD_ETIMEOUT) and "could not be saved" in rank.warnings[-1]
+    job.kill()
+    host.daemon.start()
+    garbage = Ema(weights_of(1, has_nan=True))
+    job = Job(host, world, Checkpoint(garbage, bytes(abi.CEmaRecord(step=3, missed=3)))).open()
+    assert all(any("has no EMA" in text for text in rank.warnings) for rank in job.ranks)
+    job.ema = Ema(job.weights, 3)
+    job.validate().train(2).validate().close()
+
+
+@pytest.mark.parametrize("world", [1, 2])
+def test_a_resume_names_the_profile_that_it_drops(host: Host, world: int) -> None:
+    job = Job(host, world).open().train()
+    subprocess.run([BUILD / "emactl", "profile", "set", "net", "slow=swa", "-s", host.daemon.url], check=True)
+    checkpoint = job.train().save()
+    job.kill()
+    for drops in (True, False):
+        job = Job(host, world, checkpoint).open().train().validate()
+        assert any("'slow'" in text for rank in job.ranks for text in rank.warnings) == drops
+        job.close()
+
+
+def test_ranks_with_other_tensors_get_advice_for_c(host: Host) -> None:
+    for flags, name in ((0, "F32"), (abi.EMAD_TENSOR_REPLICATED, "F64")):
+        job = Job(host, 2)
+        job.ranks = [Rank(host, [Entry("F32", flags)]), Rank(host, [Entry(name, flags)])]
+        job.begin_open(0)
+        host.wait_until(lambda shown: shown.get("ranks_attached"))
+        job.begin_open(1).expect(abi.EMAD_EMANIFEST)
+        assert "EMAD_TENSOR_REPLICATED" in job.ranks[1].error and "resume=" not in job.ranks[1].error
+        job.kill()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("call", ["open", "resume", "update", "read"])
+def test_a_rank_that_waits_says_so(host: Host, call: str) -> None:
+    job = Job(host, 2)
+    if call == "resume":
+        checkpoint = job.open().train().save()
+        job.close()
+        job = Job(host, 2, checkpoint)
+    if call in ("open", "resume"):
+        job.begin_open(1, timeout_ms=0)
+    else:
+        job.open(timeout_ms=0)
+        for _ in range(1 if call == "read" else 4):
+            job.ranks[1].send("update", 0, data=job.ranks[1].bytes_of(rounded(job.weights)))
+        job.ranks[1].send("read")
+    while (line := job.ranks[1].process.stdout.readline()) == b"0 \n":
+        continue
+    assert line.startswith(b"warning waiting for") and b"one daemon" in line
 
 
 def test_a_program_brings_its_own_ema(host: Host) -> None:

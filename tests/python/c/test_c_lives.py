@@ -43,6 +43,9 @@ class Life:
     def train(self, job: Job) -> None:
         job.train(self.draw.randint(1, 3))
 
+    def skip(self, job: Job) -> None:
+        job.skip(self.draw.randint(1, 3)).validate()
+
     def diverge(self, job: Job) -> None:
         job.train(has_nan=True).validate()
 
@@ -108,7 +111,7 @@ class Life:
             evaluator.exit()
 
     def play(self) -> None:
-        usual = [self.train, self.score, self.save]
+        usual = [self.train, self.score, self.save, self.skip]
         rare = [self.diverge, self.read_before_a_late_rank, self.start_a_second_job]
         for _ in range(5):
             job = self.start()

@@ -33,6 +33,8 @@ static const char *path;
 static void check(int code) { if (code) errx(1, "%s", emad_error()); }
 static void forward_and_backward(void) {}
 static void optimizer_step(void) { for (int i = 0; i < 10 * 512; i++) model.weight[i] = model.bias[i % 10] = step; }
+static void train_on_gpu(void) {}
+static void download(void **pinned) { optimizer_step(); }
 static int train(void) { step++; optimizer_step(); return step <= last_step; }
 static double validate(void *values) { return -(double)step; }
 static double evaluate(struct emad_view *view) { return 1; }
@@ -60,7 +62,9 @@ int main(int argc, char **argv)
 	PROGRAM
 }
 """
-TENSORS, LOOP, VALIDATE, SAVE, RESUME, EVALUATE, RANKS = (text for kind, text in examples(GUIDE) if kind == "c")
+TENSORS, LOOP, VALIDATE, SAVE, RESUME, EVALUATE, RANKS, GPU_LOOP = (
+    text for kind, text in examples(GUIDE) if kind == "c"
+)
 
 
 @pytest.fixture(autouse=True)
@@ -91,6 +95,15 @@ def test_the_guide_trains_resumes_and_evaluates(world: int) -> None:
     for metric in ("val_loss", "test_loss"):
         with emad.Client() as client, client.view("run42/net", best=metric) as view:
             assert view.step == 7 and view["head.weight"].flatten().tolist() == pytest.approx([wanted] * 5120)
+
+
+def test_the_loop_for_a_gpu() -> None:
+    opening = LOOP.splitlines()[0]
+    run_typed(f"{TENSORS} void **pinned = weights; {opening} {GPU_LOOP} check(emad_ema_close(ema, 0));", last_step=25)
+    wanted = (1 - 0.999**10) * (10 * 0.999**10 + 20)
+    with emad.Client() as client, client.view("run42/net") as view:
+        assert view.step == 20 and view["head.bias"].tolist() == pytest.approx([wanted] * 10, rel=1e-5)
+        assert client.show("run42/net")["final_step"] == 25
 
 
 def test_the_loop_of_the_readme() -> None:

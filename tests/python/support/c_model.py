@@ -67,9 +67,13 @@ class Ema:
     values: Values
     step: int = 0
     missed: int = 0
+    has_failed: bool = False  # Whether one of the missed updates was not skipped on purpose.
+
+    def skip(self) -> Ema:
+        return replace(self, step=self.step + 1, missed=self.missed + 1)
 
     def miss(self) -> Ema:
-        return replace(self, step=self.step + 1, missed=self.missed + 1)
+        return replace(self.skip(), has_failed=True)
 
     def update(self, weights: Values) -> Ema:
         if np.isnan(weights["F32"]).any():

@@ -145,6 +145,13 @@ class Job:
             self.ema = self.ema.update(weights)
         return self
 
+    def skip(self, count: int = 1) -> Job:
+        for _ in range(count):
+            for rank in self.ranks:
+                rank.call("skip")
+            self.ema = self.ema.skip()
+        return self
+
     def check_read(self, rank: Rank) -> None:
         """Checks the answer to a command "read"."""
         rank.expect()
@@ -156,7 +163,7 @@ class Job:
             before = len(rank.warnings)
             rank.send("read")
             self.check_read(rank)
-            assert len(rank.warnings) > before or not self.ema.missed
+            assert any("missed" in text for text in rank.warnings[before:]) == self.ema.has_failed
         return self
 
     def save(self) -> Checkpoint:
@@ -167,7 +174,7 @@ class Job:
             records.add(rank.process.stdout.read(512))
         (record,) = records
         counts = abi.CEmaRecord.from_buffer_copy(record)
-        return Checkpoint(Ema(values, counts.step, counts.missed), record)
+        return Checkpoint(Ema(values, counts.step, counts.missed, self.ema.has_failed), record)
 
     def close(self, flags: int = 0) -> None:
         for rank in self.ranks:

@@ -37,6 +37,7 @@ EMAD_TENSOR_ONE_STAGE = 16
 EMAD_TENSOR_REPLICATED = 32
 EMAD_TENSOR_TRAINED = 256
 EMAD_EMA_BACKGROUND = 1
+EMAD_EMA_SKIP = 4
 EMAD_SCORE_BY_NAME = 0
 EMAD_SCORE_HIGHER = 1
 EMAD_SCORE_LOWER = 2
@@ -634,6 +635,7 @@ PROTOTYPES = {
     "emad_due_begin": (None, [POINTER(CDue), c_uint64, c_uint64, c_uint64]),
     "emad_due_take": (c_int, [POINTER(CDue), c_uint64]),
     "emad_due_see": (c_int, [POINTER(CDue), c_uint64]),
+    "emad_due_resume": (None, [POINTER(CDue), c_char_p]),
     "emad_view_tensor": (c_int, [c_void_p, c_uint64, POINTER(CViewTensor)]),
     "emad_view_find": (c_int, [c_void_p, c_char_p, POINTER(CViewTensor)]),
     "emad_dtype_parse": (c_int, [c_char_p, POINTER(c_uint)]),

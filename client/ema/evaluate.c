@@ -53,8 +53,7 @@ static int state_request(struct emad_client *client, const char *model, struct r
 		.is_trained = node.bytes > 0 && !json_slice_is(node, "null"),
 		.is_provisional = json_slice_is(json_slice_member(shown, "provisional"), "true"),
 	};
-	if (!json_slice_string(json_slice_member(shown, "lineage"), ret_state->lineage, sizeof(ret_state->lineage)))
-		ret_state->lineage[0] = '\0';
+	(void)json_slice_string(json_slice_member(shown, "lineage"), ret_state->lineage, sizeof(ret_state->lineage));
 	while (json_slice_next(&ranks, &row))
 		ret_state->is_trained |= json_slice_is(json_slice_member(row, "attached"), "true");
 	emad_free(json);

@@ -113,9 +113,8 @@ static void profiles_warn(const struct emad_ema *ema, const char *shown)
 	while (json_slice_next(&profiles, &row))
 		if (json_slice_string(json_slice_member(row, "name"), name, sizeof(name)) &&
 		    strcmp(name, EMA_PROFILE) != 0)
-			ema_warn(ema,
-				 "the resume drops the profile '%s', which a record lacks: see 'emactl history %s'",
-				 name, shell_word(ema->name).text);
+			ema_warn(ema, "the resume drops the profile '%s'; see 'emactl history %s'", name,
+				 shell_word(ema->name).text);
 }
 
 /* Returns when all ranks have opened the EMA, or warns after a while. The wait for them is long. */
@@ -168,8 +167,7 @@ static int run_register(struct emad_ema *ema, const char *profile, const struct 
 		profiles_warn(ema, before);
 	emad_free(before);
 	if (code == EMAD_EMANIFEST && ema->world > 1)
-		return error_set(code,
-				 "all ranks must list the same tensors, as shards or EMAD_TENSOR_REPLICATED: %.*s",
+		return error_set(code, "all ranks need the same tensors, as shards or EMAD_TENSOR_REPLICATED: %.*s",
 				 cause_bytes(emad_error()), emad_error());
 	if (!code && !resumes && stored_step > 0)
 		ema_warn(ema,

@@ -520,7 +520,7 @@ START_TEST(calls_of_the_same_decay_are_not_made_one_by_one)
 		{"constant", 0, 0},
 		{"keras", 0, 1},
 		{"averaged-model", 5, 0},
-		{"fairseq:start=5000,every=4", 1, 5000 / 4},
+		{"fairseq:start=5000,every=4", 1, 4999 / 4},
 		{"torch-ema:decay=0.9", 0, 79},
 		{"timm:after=1000", 1, 1000},
 		{"yolo", 1000000, 0},

@@ -74,6 +74,18 @@ def test_a_score_does_not_displace_a_requested_checkpoint(disk, is_scored, later
         assert disk.best() == disk.checkpoint()["step"] == 6 and disk.free() >= 4
 
 
+def test_a_requested_checkpoint_does_not_cost_a_run_its_best_version(disk):
+    disk.start("keep-free=0")
+    disk.leave(3.5)
+    with disk.trainer() as trainer:
+        disk.score(trainer, 1, accuracy=2)
+        disk.client.checkpoint(NAME)
+        disk.score(trainer, 2, accuracy=1)
+        assert disk.checkpoints() == [1, 2]
+        disk.score(trainer, 3, accuracy=3)
+        assert disk.versions() == [3]
+
+
 @pytest.mark.long
 def test_a_requested_checkpoint_outlasts_retries_until_a_periodic_one_is_due(disk):
     disk.start("checkpoint-updates=5")

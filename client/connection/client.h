@@ -45,6 +45,11 @@ struct emad_client {
 	_Atomic int trainer_count; /* and joined views; each keeps the client until it calls emad_client_close too */
 
 	pthread_mutex_t work_lock;
+	struct {
+		const void *registration; /* only compared */
+		char model[MODEL_NAME_BYTES_MAX + 1];
+		uint32_t rank;
+	} latest; /* the trainer that has registered last; guarded by work_lock */
 	struct emad_work work; /* guarded by work_lock; the daemon's latest progress report */
 	char work_warning[256]; /* guarded by work_lock; what that report warns its trainer of, until that takes it */
 	LIST_HEAD(, route_pin) pins; /* guarded by work_lock; borrowed */

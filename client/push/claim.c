@@ -85,6 +85,13 @@ static void register_request(struct registration *registration, struct request *
 
 static void registered(struct registration *registration, const struct reply *reply)
 {
+	struct emad_client *client = registration->client;
+
+	pthread_mutex_lock(&client->work_lock);
+	client->latest.registration = registration;
+	client->latest.rank = registration->rank;
+	strcpy(client->latest.model, registration->model);
+	pthread_mutex_unlock(&client->work_lock);
 	free(registration->lineage);
 	registration->lineage = NULL;
 	registration->claim = REGISTERED;
@@ -257,6 +264,17 @@ bool claim_stands(const struct registration *registration)
 	if (registration->claim != ATTACHED || client_is_remote(registration->client))
 		return registration->claim == ATTACHED;
 	return registration->connection >= 0 && !attach_hung_up(registration->connection);
+}
+
+void claim_yield(struct registration *registration)
+{
+	struct emad_client *client = registration->client;
+
+	pthread_mutex_lock(&client->work_lock);
+	if (client->latest.registration != registration && client->latest.rank == registration->rank &&
+	    strcmp(client->latest.model, registration->model) == 0)
+		registration->claim = FENCED;
+	pthread_mutex_unlock(&client->work_lock);
 }
 
 int claim_heed(struct registration *registration, int code)

@@ -39,3 +39,9 @@ int claim_ballot(struct registration *registration, int64_t deadline_ms, struct 
 /* Note a step that the average may hold (its snapshot was sent), and one that it holds (the daemon has accepted it). */
 void claim_average_may_hold(struct registration *registration, uint64_t step);
 void claim_average_holds(struct registration *registration, uint64_t step);
+
+/*
+ * Counts the claim as fenced if its client has just registered the rank for another trainer. A daemon that has lost its
+ * memory may have given that one the same epoch, and could not tell them apart.
+ */
+void claim_yield(struct registration *registration);

@@ -217,6 +217,19 @@ def test_a_start_gives_up_if_the_writes_stand_still(service):
     service.end_restart()
 
 
+def test_closing_a_trainer_of_the_last_daemon_leaves_its_successor_alone(own_daemon):
+    """Both have the same client and epoch."""
+    weights = {"w": np.ones(1, np.float32)}
+    with emad.Client(own_daemon.url) as client:
+        first = client.trainer("net", weights)
+        own_daemon.kill()
+        own_daemon.start()
+        with client.trainer("net", weights) as second:
+            first.close()
+            assert client.show("net")["ranks_attached"] == 1
+            assert second.push(1, weights, wait=True).outcome == "applied" and not second.info().restart_count
+
+
 def test_the_last_wait_ends_if_the_rank_stays_attached(monkeypatch):
     shown = {"checkpoint": {"step": 1}, "ranks": [{"rank": 0, "epoch": 0, "attached": True}], "lag": 0}
 

@@ -9,7 +9,9 @@ import subprocess
 import emad
 import numpy as np
 import pytest
+from ports import free_port
 from test_rights import owners  # noqa: F401
+from tight_disk import Disk
 from users import ALICE, BOB, as_user, needs_root
 
 pytestmark = [needs_root, pytest.mark.filterwarnings("ignore::emad.EmadWarning")]
@@ -157,3 +159,23 @@ def test_a_refused_job_changes_nothing(owners, start):
                 job.ema.load_state_dict(state)
         job.train(1)
     assert refusal.value.errno == errno.EACCES and described(owners) == before
+
+
+def test_without_room_for_the_copy_nothing_is_continued(tmp_path):
+    address, token = f"tcp://127.0.0.1:{free_port()}", tmp_path / "token"
+    for path, text in ((token, "{}"), (tmp_path / "tokens", "bob {} push")):
+        path.touch(0o600)
+        path.write_text(text.format("0123456789abcdef"))
+    with contextlib.closing(Disk(tmp_path)) as disk:
+        disk.start("[network]", f"listen={address}", f"token-file={tmp_path}/tokens")
+        with disk.client.trainer("net", weights(0)) as trainer:
+            trainer.push(1, weights(1), wait=True)
+        disk.client.checkpoint("net")
+        disk.leave(0)
+        with emad.Client(address, token_file=token) as bob, bob.trainer("net", weights(0), start_step=1) as trainer:
+            with pytest.raises(emad.SystemCallError) as refusal:
+                trainer.push(2, weights(2), wait=True)
+            assert refusal.value.errno == errno.ENOSPC and bob.show("net")["step"] == 1
+            disk.leave(20)
+            assert trainer.push(3, weights(3), wait=True).outcome == "applied"
+            assert [row["step"] for row in bob.history("net")["archived"]] == [1]

@@ -11,6 +11,7 @@ from tight_disk import NAME, Disk, weights
 
 torch = pytest.importorskip("torch")
 from ema_classes import KINDS, Training
+from ranks import need_gloo, run_ranks
 
 pytestmark = pytest.mark.filterwarnings("ignore::emad.EmadWarning")
 
@@ -130,3 +131,32 @@ def test_a_trainer_is_told_that_nothing_is_averaged(disk):
     with pytest.raises(emad.SystemCallError):
         disk.client.rollback(NAME, 0)
     assert value(disk.client)[0] == 1
+
+
+RANKS = """
+import sys, torch, emad.torch, torch.distributed as dist
+from torch.distributed.fsdp import fully_shard
+
+dist.init_process_group("gloo")
+layer, value = torch.nn.Linear(4, 4), float(sys.argv[2])
+torch.nn.init.constant_(layer.weight, value)
+model = torch.nn.parallel.DistributedDataParallel(layer) if sys.argv[1] == "replicas" else fully_shard(layer)
+with emad.torch.ModelEMA(model, schedule="constant:decay=0.5", name="net", timeout=240) as ema:
+    for step in (2, 4):
+        with torch.no_grad():
+            layer.weight.fill_(value + step)
+        ema.update(model)
+    if sys.argv[1] == "replicas":
+        assert ema.ema.weight.mean() == value + 2.5
+    dist.barrier()
+"""
+
+
+@need_gloo
+@pytest.mark.long
+@pytest.mark.skipif(torch.__version__ < (2, 8), reason="this PyTorch has no FSDP2 on a CPU")
+@pytest.mark.parametrize(("layout", "told"), [("replicas", "continues as 'net-2'"), ("shards", "nothing is averaged")])
+def test_a_rerun_on_several_ranks(disk, layout, told):
+    disk.leave(0)
+    run_ranks(disk.process, ["-c", RANKS, layout, "1"])
+    assert told in run_ranks(disk.process, ["-c", RANKS, layout, "-7"])[0]

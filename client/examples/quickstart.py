@@ -10,7 +10,7 @@ for _ in range(1000):
     opt.zero_grad()
     (model(torch.randn(4, 8)) - torch.randn(4, 1)).square().mean().backward()
     opt.step()
-    ema.update(model)  # the weights are copied in the background
+    ema.update(model)  # the daemon does the averaging
 with ema.average_parameters(model):  # swaps the EMA in, and out again
     print("EMA:", model.weight.norm().item())
 print("raw:", model.weight.norm().item())

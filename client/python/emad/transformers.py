@@ -101,10 +101,12 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # mypy does not see t
     ``evaluate()`` and ``save_model()`` both use the EMA.
 
     If the EMA has missed the last tenth of the run, and at least ten updates, there is a warning at the end. The model
-    then keeps its own weights, unless they are not finite or ``norm_jump`` has refused them.
+    then keeps its own weights, with the same exceptions as under ``emad.lightning.EMACallback``.
 
     With ``resume_from_checkpoint=`` the EMA resumes exactly from the checkpoint, in all profiles, and keeps its scores
-    up to that step. Without that argument, a previous run with the same ``name`` is archived.
+    up to that step. Without that argument, a previous run with the same ``name`` is archived. With or without emad, the
+    Trainer of transformers 5.27 does not resume tensors that it renames or fuses, such as experts. Load such a model
+    with ``from_pretrained()`` of the checkpoint first.
 
     Args:
         trainer: The Trainer that the callback is added to. From now on its ``evaluate()`` evaluates the EMA weights.

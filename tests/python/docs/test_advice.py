@@ -73,6 +73,15 @@ def test_a_run_with_nan_finds_its_warning(daemon, name):
     assert any(has_a_row(warning.message) for warning in warned)
 
 
+def test_the_schedule_for_num_batches_tracked_copies_it(daemon, name):
+    (schedule,) = re.findall(r'`schedule="([^"]*num_batches_tracked)"`', PAGE)
+    model = torch.nn.Sequential(torch.nn.BatchNorm1d(2))
+    with emad.torch.ModelEMA(model, schedule=schedule, name=name, url=daemon.url) as ema:
+        model(torch.randn(4, 2))
+        ema.update(model)
+        assert ema.ema[0].num_batches_tracked == 1
+
+
 @pytest.mark.skipif(not hasattr(torch.amp, "GradScaler"), reason="this PyTorch has no GradScaler for CPUs")
 @pytest.mark.long
 def test_a_step_that_grad_scaler_skips_averages_the_unchanged_weights(daemon, name):

@@ -22,6 +22,7 @@ RUN_BY = {
             "Save and resume",
             "Evaluate from another process",
             "Several ranks",
+            "On a GPU",
         ]
     },
     "client/docs/install.md": {

@@ -72,7 +72,7 @@ def test_the_examples_run_as_typed(home, emactl, tmp_path, page, heading, before
 
 
 @pytest.mark.long
-def test_a_hand_written_ema_and_its_replacement_resume_from_each_other(daemon, tmp_path, monkeypatch, capsys):
+def test_a_hand_written_ema_and_its_replacement_resume_from_each_other(daemon, tmp_path, monkeypatch):
     before, after, sampling = (text for _, text in examples("client/docs/migrating.md", "## From a hand-written EMA"))
     monkeypatch.setenv("EMAD_SOCKET", daemon.url)
     results = []
@@ -90,7 +90,16 @@ def test_a_hand_written_ema_and_its_replacement_resume_from_each_other(daemon, t
             getattr(names.get("ema"), "close", lambda: None)()
         results.append(names["model"].weight.tolist())
     assert results == results[:1] * 4
-    assert missing_output("client/docs/migrating.md", "## From a hand-written EMA", capsys.readouterr().out) == []
+
+
+@pytest.mark.long
+def test_the_replacement_of_a_hand_written_ema_prints_what_the_page_shows(daemon, name, tmp_path, monkeypatch, capsys):
+    section = "client/docs/migrating.md", "## From a hand-written EMA"
+    _, after, sampling = (text for _, text in examples(*section))
+    monkeypatch.setenv("EMAD_SOCKET", daemon.url)
+    monkeypatch.chdir(tmp_path)
+    exec(FIRST.partition("ema = ")[0] + after.replace("run42/net", name) + "ema.close()\n" + sampling, {})  # noqa: S102
+    assert missing_output(*section, capsys.readouterr().out) == []
 
 
 def test_the_subclass_for_rt_detr_has_the_values_and_the_state_of_the_original(daemon, name, monkeypatch):
@@ -235,7 +244,7 @@ def test_schedules_are_written_as_their_page_says(emactl):
 
 def test_the_versions_that_the_guide_names_are_those_of_the_tests():
     setup = (ROOT / "tests/setup.sh").read_text() + (ROOT / "tests/ultralytics/resume.py").read_text()
-    rows = re.findall(r"`([\w-]+)` (\d[\d.]*\d)", (ROOT / "client/docs/integrations.md").read_text())
+    rows = re.findall(r"`([\w-]+)` (\d[\d.]*\d)", (ROOT / "tests/README.md").read_text())
     assert len(rows) > 10
     assert [row for row in rows if "==".join(row) not in setup] == []
     (engine,) = re.findall(r"real ModelExpress ([\d.]*\d)", (ROOT / "client/docs/serving.md").read_text())

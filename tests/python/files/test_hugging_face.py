@@ -13,6 +13,7 @@ import emad
 import numpy
 import pytest
 from conftest import WAIT_SECONDS
+from life_cycle_checks import wait_until
 from pages import examples
 
 save_file = pytest.importorskip("safetensors.numpy").save_file
@@ -165,30 +166,30 @@ def test_inference_servers_get_each_average_by_the_manuals_line(engine, emactl, 
     folders.mkdir()
     line = manual_lines()[kind].replace("~/models/Qwen3-0.6B", str(like.path)).replace("run42/net", name)
     port = "30000" if kind == "sglang" else "8000"
-    assert f"localhost:{port}/" in line and "--every 1000 " in line
-    line = line.replace(f"localhost:{port}", f"127.0.0.1:{engine.server_port}").replace(
-        "--every 1000", "--every 1 --until-step 3"
-    )
-    state = like.state()
+    assert f"localhost:{port}/" in line
+    line = line.replace(f"localhost:{port}", f"127.0.0.1:{engine.server_port}")
+    state, request_count = like.state(), 1 if kind == "sglang" else 4
     with client.trainer(name, state, profiles={"ema": "constant:decay=0.5"}) as trainer:
-        trainer.push(1, state, wait=True)
+        trainer.push(1000, state, wait=True)
         watching = subprocess.Popen(
-            ["sh", "-c", f"exec {line.replace('emactl', str(emactl), 1)} --json --keep 1"], stdout=subprocess.PIPE, text=True,
-            env={**os.environ, "EMAD_SOCKET": daemon.url, "NO_PROXY": "*"}, cwd=folders, stdin=subprocess.DEVNULL,
+            ["sh", "-c", f"exec {line.replace('emactl', str(emactl), 1)}"], stdout=subprocess.PIPE, text=True,
+            stderr=subprocess.STDOUT, env={**os.environ, "EMAD_SOCKET": daemon.url, "NO_PROXY": "*"}, cwd=folders,
+            stdin=subprocess.DEVNULL,
         )  # fmt: skip
         try:
-            for step in (1, 2, 3):
-                if step > 1:
+            for count in (1, 2, 3):
+                if count > 1:
                     state = {
                         key: value if value.dtype == numpy.int64 else numpy.asarray(value + 1, value.dtype)
                         for key, value in state.items()
                     }
-                    trainer.push(step, state, wait=True)
-                ran = json.loads(watching.stdout.readline())
-                assert (ran["step"], ran["exit"]) == (step, 0)
+                    trainer.push(1000 * count, state, wait=True)
+                wait_until(lambda due=count * request_count: len(engine.told) == due, "the engine's requests")
                 path, body = engine.told[-1] if kind == "sglang" else engine.told[-3]
+                folder = body["model_path"] if kind == "sglang" else body["kwargs"]["weights_path"]
+                assert Path(folder).parent == folders and f"{count}000" in Path(folder).name
                 if kind == "sglang":
-                    assert (path, body) == ("/update_weights_from_disk", {"model_path": ran["file"]})
+                    assert (path, body) == ("/update_weights_from_disk", {"model_path": folder})
                 else:
                     assert [route.partition("?")[0] for route, _ in engine.told[-4:]] == [
                         "/pause",
@@ -196,10 +197,12 @@ def test_inference_servers_get_each_average_by_the_manuals_line(engine, emactl, 
                         "/reset_prefix_cache",
                         "/resume",
                     ]
-                    kwargs = {"weights_path": ran["file"], "is_checkpoint_format": True}
+                    kwargs = {"weights_path": folder, "is_checkpoint_format": True}
                     assert (path, body) == ("/collective_rpc", {"method": "reload_weights", "kwargs": kwargs})
-            assert watching.wait(WAIT_SECONDS) == 0
-            assert os.listdir(folders) == [os.path.basename(ran["file"])]
+            trainer.close()
+            said = watching.communicate(timeout=WAIT_SECONDS)[0]
+            assert watching.returncode == 0 and "3 runs, 0 failed" in said, said
+            assert os.listdir(folders) == [Path(folder).name]
         finally:
             watching.send_signal(signal.SIGKILL)
             watching.wait()

@@ -63,7 +63,7 @@ def test_the_harness_scores_each_average(daemon: Any, emactl: Path, name: str, t
         for parameter in model.parameters():
             parameter += torch.randn_like(parameter)
     ema.update(model)
-    ema.flush()
+    ema.close()
 
     (tmp_path / "tasks").mkdir()
     (tmp_path / "texts.jsonl").write_text("".join(json.dumps({"text": text}) + "\n" for text in TEXTS))
@@ -82,7 +82,7 @@ def test_the_harness_scores_each_average(daemon: Any, emactl: Path, name: str, t
         "EMAD_SOCKET": daemon.url,
         "PATH": f"{emactl.parent}:{os.path.dirname(sys.executable)}:{os.environ['PATH']}",
     }
-    command = ["sh", "-c", f"{line.strip()} --until-step 1"]
+    command = ["sh", "-c", line]
     said = subprocess.run(command, env=environment, cwd=tmp_path, check=True, stdout=subprocess.PIPE, text=True).stdout
     found = re.search(r"\|word_perplexity\|[^|]*\| *([\d.]+)\|", said)
     assert found, said

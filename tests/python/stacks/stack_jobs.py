@@ -23,7 +23,7 @@ SAVED, KILLED, LAST = 4, 6, 8
 def from_guide(heading):
     """The Python example of a section of the guide, with a decay that suits a few steps."""
     ((_, text),) = examples("client/docs/torchtitan-megatron.md", heading)
-    return text.replace("decay=0.999", f"decay={DECAY}, tau={TAU}").replace('"run42/net"', "NAME")
+    return text.replace("decay=0.999, tau=1000", f"decay={DECAY}, tau={TAU}").replace('"run42/net"', "NAME")
 
 
 class InProcess:

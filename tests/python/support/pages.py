@@ -1,10 +1,15 @@
 """The examples of a page, as a program that runs them in the order in which they stand."""
 
+from __future__ import annotations
+
 import re
 import textwrap
+from decimal import Decimal
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[3]
+# A release's number, such as 0.6.0, is no fraction.
+FRACTION = re.compile(r"(?<![\d.])-?\d+\.\d+(?:e[-+]?\d+)?(?!\.?\d)")
 
 # What a page leaves to its readers.
 YOURS = """
@@ -46,27 +51,40 @@ def quoted(page, beginning):
 
 
 def missing_output(page, heading, printed):
-    """The lines that a page shows as output, and that were not printed. Fractions may differ between processors."""
+    """The lines that a page shows as output, and that were not printed.
 
-    def shape(line):
-        return re.sub(r"-?\d+\.\d+(e-?\d+)?", "F", " ".join(line.split()))
+    Fractions are compared too, unless the paragraph before the block says that the "numbers vary".
+    """
+    missing = []
+    for before, text in re.findall(r"((?:.+\n)*)\s*```output\n((?s:.*?))```", section_of(page, heading)):
+        varies = "numbers vary" in " ".join(before.split())
+        shown = [line for line in text.splitlines() if line != "..."]
+        missing += [line for line in shown if not any(is_same(line, other, varies) for other in printed.splitlines())]
+    return missing
 
-    shown = [
-        line
-        for language, text in blocks_of(page, heading)
-        if language == "output"
-        for line in text.splitlines()
-        if line != "..."
-    ]
-    return [line for line in shown if shape(line) not in map(shape, printed.splitlines())]
+
+def is_same(shown: str, printed: str, varies: bool) -> bool:
+    """Whether two lines agree. Another processor may change a fraction's last digit, or those after the fourth."""
+    if FRACTION.sub("F", shown).split() != FRACTION.sub("F", printed).split():
+        return False
+    for expected, found in zip(map(Decimal, FRACTION.findall(shown)), map(Decimal, FRACTION.findall(printed))):
+        last_digit = Decimal(1).scaleb(int(expected.as_tuple().exponent))
+        if not varies and abs(found - expected) > max(last_digit, abs(expected) / 10_000):
+            return False
+    return True
+
+
+def section_of(page: str, heading: str | None) -> str:
+    text = (ROOT / page).read_text()
+    if heading is None:
+        return text
+    level = heading.partition(" ")[0]
+    return re.split(rf"\n#{{1,{len(level)}}} ", text.split(f"\n{heading}\n")[1])[0]
 
 
 def blocks_of(page, heading):
-    text = (ROOT / page).read_text()
-    if heading is not None:
-        level = heading.partition(" ")[0]
-        text = re.split(rf"\n#{{1,{len(level)}}} ", text.split(f"\n{heading}\n")[1])[0]
-    return [(language, textwrap.dedent(block)) for language, block in re.findall(r"```(\w+)\n(.*?)```", text, re.S)]
+    blocks = re.findall(r"```(\w+)\n(.*?)```", section_of(page, heading), re.S)
+    return [(language, textwrap.dedent(block)) for language, block in blocks]
 
 
 def program(before, blocks):

@@ -1,0 +1,29 @@
+"""The help of `emactl list` names everything that the command prints."""
+
+import json
+import re
+from typing import Any
+
+import emad
+import numpy as np
+
+WEIGHTS = {"w": np.ones(4, np.float32)}
+
+
+def test_every_member_and_column_is_in_the_help(own_daemon: Any, run: Any) -> None:
+    with emad.Client(own_daemon.url) as client, client.trainer("on-disk", WEIGHTS) as trainer:
+        trainer.push(1, WEIGHTS, wait=True)
+        client.checkpoint("on-disk")
+    own_daemon.kill()
+    own_daemon.start()
+    with emad.Client(own_daemon.url) as client, client.trainer("in-memory", WEIGHTS) as trainer:
+        trainer.push(1, WEIGHTS, wait=True)
+        rows = [json.loads(line) for line in run("list", "--json", url=own_daemon.url).stdout.splitlines()]
+        columns = run("list", url=own_daemon.url).stdout.splitlines()[0].split()
+    assert {row["state"] for row in rows} == {"disk", "memory"}
+
+    text, _, members = run("list", "--help").stdout.partition("\nJSON:")
+    # A word in another member's explanation does not count.
+    named = set(re.findall(r"\w+", re.sub(r"\([^)]*\)", "", members.partition("\n\n")[0])))
+    assert {member for row in rows for member in row} - named == set()
+    assert set(columns) - set(re.findall(r"\w+", text)) == {"MODEL", "TENSORS", "PARAMETERS"}  # these need no words

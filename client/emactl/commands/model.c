@@ -209,7 +209,9 @@ const struct command COMMAND_LIST = {
 		"empty), best (name, value, step and profile of the first score; null: none), marked_bytes (of checkpoints\n"
 		"that are marked as kept), closed (its trainers have finished and closed it), lost (updates that its trainer\n"
 		"has lost or skipped), missed_step (the newest step that was refused, lost or skipped; null: none),\n"
-		"final_step (the step at which training has finished, if that was not due for a push; else null).\n",
+		"final_step (the step at which training has finished, if that was not due for a push; else null).\n"
+		"Two members appear only when they are true: provisional (a job has loaded a state, and the name reverts\n"
+		"unless it trains), and finished (closed is false only because a job is about to take the name).\n",
 	.examples = "  emactl list\n"
 		    "  EMAD_STATE_DIR=~/run42 emactl list    # another per-user state directory\n"
 		    "  emactl list --quiet | while read -r m; do emactl export \"$m\" -o \"${m##*/}\"; done\n"

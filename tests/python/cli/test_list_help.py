@@ -6,8 +6,16 @@ from typing import Any
 
 import emad
 import numpy as np
+from conftest import ROOT
 
 WEIGHTS = {"w": np.ones(4, np.float32)}
+
+
+def members_of_rare_states() -> set[str]:
+    """Some members appear only for a moment, so they are taken from the function that adds them to every row."""
+    source = (ROOT / "daemon/core/report/report_runs.c").read_text()
+    function = source.split("\nvoid report_disk_members(")[1].split("\n}\n")[0]
+    return set(re.findall(r'report_put\(whole, row, "(\w+)"', function))
 
 
 def test_every_member_and_column_is_in_the_help(own_daemon: Any, run: Any) -> None:
@@ -25,5 +33,5 @@ def test_every_member_and_column_is_in_the_help(own_daemon: Any, run: Any) -> No
     text, _, members = run("list", "--help").stdout.partition("\nJSON:")
     # A word in another member's explanation does not count.
     named = set(re.findall(r"\w+", re.sub(r"\([^)]*\)", "", members.partition("\n\n")[0])))
-    assert {member for row in rows for member in row} - named == set()
+    assert members_of_rare_states().union(*rows) - named == set()
     assert set(columns) - set(re.findall(r"\w+", text)) == {"MODEL", "TENSORS", "PARAMETERS"}  # these need no words

@@ -44,6 +44,7 @@ struct emad_client {
 	_Atomic uint64_t call_count;
 	_Atomic int trainer_count; /* and joined views; each keeps the client until it calls emad_client_close too */
 
+	_Atomic bool sees_shutdown; /* the latest STATUS_ESHUTDOWN came with the progress of the last checkpoints */
 	pthread_mutex_t work_lock;
 	struct {
 		const void *registration; /* only compared */

@@ -99,6 +99,7 @@ int patience_go_on(struct patience *patience, const struct reply *report, struct
 
 void patience_note_shutdown(struct emad_client *client, const struct reply *refusal)
 {
+	client->sees_shutdown = (refusal->present & REPLY_HAS(done_bytes)) != 0;
 	pthread_mutex_lock(&client->work_lock);
 	if (refusal->done_bytes != 0 && refusal->done_bytes != client->work.done_bytes)
 		client->work = (struct emad_work){
@@ -114,7 +115,8 @@ bool patience_awaits_restart(struct restart_wait *wait, int *code, struct reason
 	const int64_t now_ms = wait_now_ms();
 	struct emad_work work;
 
-	if (*code == STATUS_ESHUTDOWN || (*code == STATUS_EAWAY && wait->since_ms != 0)) {
+	if ((*code == STATUS_ESHUTDOWN && wait->client->sees_shutdown) ||
+	    (*code == STATUS_EAWAY && wait->since_ms != 0)) {
 		if (wait->since_ms == 0)
 			wait->since_ms = now_ms;
 		pthread_mutex_lock(&wait->client->work_lock);

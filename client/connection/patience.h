@@ -48,7 +48,7 @@ struct restart_wait {
 	bool has_reported;
 };
 
-/* Takes note of how far the last checkpoints are, which a reply of STATUS_ESHUTDOWN says. */
+/* Takes note of how far the last checkpoints are, which a reply of STATUS_ESHUTDOWN says since 0.6.0. */
 void patience_note_shutdown(struct emad_client *client, const struct reply *refusal);
 
 /* Whether to repeat a call that has ended with *code, after a pause. *code may become -ECANCELED as patience_report. */

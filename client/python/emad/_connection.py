@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import json
 import os
@@ -12,7 +13,7 @@ from ctypes import byref, c_void_p
 from typing import Any, NamedTuple
 
 from . import _library
-from ._base.abi import CClientOptions, CDaemon, CRange, CViewInfo
+from ._base.abi import CClientOptions, CDaemon, CRange, CViewInfo, CWork
 from ._base.closing import Closes, close_unless_program_ends
 from ._base.restarts import RestartWait
 from ._base.state_directory import log_once
@@ -87,7 +88,8 @@ class Link:
         """`node_count` is the number of daemons of a multi-node client, or 0 for a client with a single URL."""
         self.timeout = timeout
         """The timeout that the user passed. With None, calls wait as long as the daemon makes progress."""
-        self.restart_wait = RestartWait(DEFAULT_SECONDS if timeout is None else timeout)
+        link = weakref.ref(self)  # A cycle would keep the connection open until the next garbage collection.
+        self.restart_wait = RestartWait(DEFAULT_SECONDS if timeout is None else timeout, lambda: _reported_us(link()))
         self.is_per_user = False
         """Whether EMAD_STATE_DIR and the user's own emad.conf decide where this client's runs are stored."""
         self.is_closed = self._is_handle_closed = False
@@ -271,6 +273,15 @@ class Connection:
     def is_remote(self) -> bool:
         """Whether the daemon may be on another host."""
         return "tcp://" in str(self.url or os.environ.get("EMAD_SOCKET"))
+
+
+def _reported_us(link: Link | None) -> int:
+    """Returns when the daemon has last reported progress, or 0."""
+    work = CWork()
+    with contextlib.suppress(ArgumentError):
+        if link is not None:
+            _library.load().emad_client_work(link.pointer(), byref(work))
+    return int(work.reported_us)
 
 
 def directory_of(url: object) -> str | None:

@@ -6,6 +6,7 @@ import os
 import signal
 import subprocess
 import tempfile
+import time
 import types
 from concurrent import futures
 
@@ -14,7 +15,7 @@ import numpy as np
 import pytest
 from c_ranks import Job, host  # noqa: F401
 from conftest import SUPPORT, WAIT_SECONDS, sampled
-from emad._base import on_disk
+from emad._base import on_disk, restarts
 from warm_python import warm_python
 
 pytest.importorskip("torch")
@@ -206,6 +207,17 @@ def test_a_job_outlasts_a_slow_shutdown(service, host, play, call, moment, is_la
 @pytest.mark.parametrize(("play", "call"), [(play_python, "start of a resume"), (play_c, "open")])
 def test_a_start_waits_beyond_its_timeout_while_the_writes_advance(service, host, play, call):
     play(service, host, call, "into", is_last=False, seconds=PATIENCE_SECONDS + 3)
+
+
+@pytest.mark.long
+def test_a_read_of_a_stored_run_waits_as_long(service, monkeypatch):
+    """The clock of a read runs fast in tests, so that this one has its own."""
+    monkeypatch.setattr(restarts, "time", time)
+    with emad.Client(service.daemon.url, None) as client:
+        client.trainer("net", {"w": np.ones(1, np.float32)}).close()
+        service.daemon.stop()
+        service.daemon.start(under=service.under)
+        service.restart_around(lambda: client.view("net").close(), "into", PATIENCE_SECONDS + 3)
 
 
 @pytest.mark.long

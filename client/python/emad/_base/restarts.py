@@ -37,8 +37,9 @@ def without_waiting(work: Callable[[], T]) -> T:
 class RestartWait:
     """Repeats a client's reads while its daemon is away. All reads during one outage share one deadline."""
 
-    def __init__(self, seconds: float) -> None:
-        self._seconds = seconds
+    def __init__(self, seconds: float, progress: Callable[[], int]) -> None:
+        """`progress` returns a number that changes while the daemon writes its last checkpoints."""
+        self._seconds, self._progress, self._last_progress = seconds, progress, 0
         self._deadline: float | None = None
 
     def call(self, read: Callable[[], T], timeout: float | None) -> T:
@@ -46,11 +47,11 @@ class RestartWait:
         while True:
             try:
                 result = without_waiting(read)  # Only the outermost call keeps the deadline.
-            except AWAY as error:
+            except AWAY:
                 if timeout is not None or not _thread.may_wait:
                     raise
-                if isinstance(error, ShutdownError):  # The daemon exits once its last checkpoints stand still.
-                    self.end_outage()
+                if (progress := self._progress()) != self._last_progress:
+                    self._last_progress, self._deadline = progress, None
                 deadline = self._deadline = self._deadline or time.monotonic() + self._seconds
                 if time.monotonic() >= deadline:
                     raise

@@ -522,7 +522,7 @@ class Web:
 @pytest.fixture(scope="module")
 def served(tmp_path_factory):
     """A daemon with HTTP."""
-    process = DaemonProcess(tmp_path_factory.mktemp("http"), HTTP_SETTINGS + "[limits]\nlease-min=200ms\n")
+    process = DaemonProcess(tmp_path_factory.mktemp("http"), HTTP_SETTINGS + "[limits]\nslots=3\nlease-min=200ms\n")
     process.start()
     yield process
     assert process.process.poll() is None, process.log()

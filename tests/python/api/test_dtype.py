@@ -275,13 +275,13 @@ def test_a_revoked_view_converts_nothing(own_daemon, name):
             oldest = client.view(name, dtype="f16")
             assert (oldest["w"] == 0).all()
             held = []
-            for step in range(1, 8):
+            for step in range(1, 18):
                 trainer.push(step, {"w": value + step}, wait=True)
                 held.append(client.view(name, dtype="f16"))
             for take in (lambda: oldest["w"], lambda: oldest.tensor("w"), oldest.state_dict):
                 with pytest.raises(emad.RevokedError):
                     take()
-            assert (held[-1]["w"] == 7).all()
+            assert (held[-1]["w"] == 17).all()
 
 
 def test_conversion_of_versions_that_are_being_replaced_is_never_a_mixture(own_daemon, name):

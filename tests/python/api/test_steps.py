@@ -157,7 +157,7 @@ def test_block_waits_for_a_stage_and_then_says_busy(lagging, name):
         with pinned(lagging, name, trainer):
             assert trainer.push(2, weights(2)).outcome == "accepted"
             assert trainer.push(3, weights(3)).outcome == "accepted"
-            error = told(lambda seconds: trainer.push(4, weights(4), timeout=seconds), "cannot average as fast")
+            error = told(lambda seconds: trainer.push(4, weights(4), timeout=seconds), "wait for 1 reader")
             assert isinstance(error, emad.BusyError)
         assert trainer.push(5, weights(5), wait=True).calls == 2
         assert trainer.flush().coalesced == 0

@@ -309,7 +309,7 @@ def test_a_revoked_view_says_so_and_never_crashes(own_daemon, name):
             oldest = client.view(name)
             array, tensor = oldest["w"], oldest.tensor("w")
             held = []
-            for step in range(1, 8):
+            for step in range(1, 18):
                 trainer.push(step, {"w": value + step}, wait=True)
                 held.append(client.view(name))
             with pytest.raises(emad.RevokedError, match="1"):
@@ -319,7 +319,7 @@ def test_a_revoked_view_says_so_and_never_crashes(own_daemon, name):
                 with oldest:
                     oldest["w"]
             held[-1].check()
-            assert (held[-1]["w"] == 7).all()
+            assert (held[-1]["w"] == 17).all()
 
 
 def test_leaving_the_block_checks_unless_you_did(own_daemon, name):

@@ -16,6 +16,8 @@ pytestmark = pytest.mark.filterwarnings("error::emad.EmadWarning")
 
 
 def leave_idle(monkeypatch, count):
+    # An earlier test of this process may have initialized the simulated device.
+    monkeypatch.setattr("emad._device.accelerator._HAS_ACCELERATOR", False)
     monkeypatch.setattr("emad._library.cpu_count", lambda: torch.get_num_threads() + count)
 
 
@@ -66,6 +68,6 @@ def test_a_copy_that_replaces_a_background_copy_does_not_count_as_slowness(clien
             for module in background, every:
                 patch.setattr(module, "time", clock)
             patch.setattr(background.Background, "_begin", copy)
-            patch.setattr(every.Every, "watch", lambda _self, _name, cost, _is_due: costs.append(sum(cost)))
+            patch.setattr(every.Every, "watch", lambda _self, _name, cost, *_: costs.append(sum(cost)))
             training.train(3)
     assert costs[1:] == pytest.approx([0 if gives_optimizer else 3600] * 2)

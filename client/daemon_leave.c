@@ -12,7 +12,7 @@
 #include "client/connection/wait.h"
 #include "client/emad.h"
 
-enum { TIMEOUT_DEFAULT_MS = 60000 };
+enum { TIMEOUT_DEFAULT_MS = 60000, FIRST_ATTEMPT_MS = 250 };
 
 static int release_ask(struct emad_client *client, int timeout_ms)
 {
@@ -26,6 +26,21 @@ static int release_ask(struct emad_client *client, int timeout_ms)
 	return error_report(client_ask(client, &request, client_deadline(wanted_ms), NULL, &reason), &reason);
 }
 
+/* Connects in ever longer attempts, because a daemon that is about to exit has no socket and is not worth a wait. */
+static int daemon_reach(const struct own_daemon *own, pid_t pid, int64_t deadline_ms, struct emad_client **ret_client)
+{
+	for (int64_t attempt_ms = FIRST_ATTEMPT_MS;; attempt_ms *= 2) {
+		const int left_ms = wait_left_ms(deadline_ms);
+		const bool is_final = left_ms <= attempt_ms;
+		const int code = emad_client_open(own->socket_path, is_final ? left_ms : (int)attempt_ms, ret_client);
+
+		if (is_final || (code != STATUS_EAWAY && code != STATUS_ETIMEOUT))
+			return code;
+		if (own_daemon_pid(own) != pid)
+			return STATUS_EAWAY;
+	}
+}
+
 /* is_last: the runs that have a trainer are written too. */
 static int leave(const struct own_daemon *own, bool is_last, int timeout_ms)
 {
@@ -37,7 +52,7 @@ static int leave(const struct own_daemon *own, bool is_last, int timeout_ms)
 
 	if (!pid || !(is_last || own_daemon_has_written(own)))
 		return 0;
-	code = emad_client_open(own->socket_path, wait_left_ms(deadline_ms), &client);
+	code = daemon_reach(own, pid, deadline_ms, &client);
 	if (code == 0) {
 		client_be_patient(client, TIMEOUT_DEFAULT_MS);
 		if (is_last)

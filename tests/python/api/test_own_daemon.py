@@ -137,6 +137,22 @@ def test_a_killed_trainer_leaves_no_process_behind_and_the_next_run_goes_on(home
     wait_gone(found["pid"])
 
 
+@pytest.mark.long
+def test_a_job_that_ends_while_its_daemon_exits_does_not_wait_for_the_socket(home: dict[str, str]) -> None:
+    script = """
+import os, signal, sys, threading, emad
+with emad.Client() as client:
+    pid = client.ping().pid
+os.kill(pid, signal.SIGSTOP)
+os.unlink(sys.argv[1])
+killer = threading.Timer(0.5, os.kill, (pid, signal.SIGKILL))
+killer.start()
+emad._library.load().emad_daemon_leave(2**30)
+"""
+    command = [sys.executable, "-c", script, str(sockets_of(home["HOME"] + STATE) / "emad.sock")]
+    subprocess.run(command, env=home, check=True, timeout=WAIT_SECONDS)
+
+
 def processes_with(text: str) -> set[int]:
     """The processes that have this text in their command line."""
     found = set()

@@ -10,6 +10,7 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/mman.h>
+#include <sys/resource.h>
 #include <unistd.h>
 
 #include "daemon/core/failpoint.h"
@@ -88,6 +89,24 @@ static int first_step_check(struct segment_order *order, uint64_t need)
 	                  need / 1000000, have / 1000000, SPARE_BYTES / 1000000);
 }
 
+/* Whether a quarter of the address space that `ulimit -v` allows stays free. A hole has its addresses already. */
+static bool has_spare_addresses(const struct segment_order *order)
+{
+	struct rlimit limit;
+	uint64_t page_count;
+	char text[32];
+	FILE *file;
+
+	if (order->kind == ORDER_FILL || getrlimit(RLIMIT_AS, &limit) != 0 || limit.rlim_cur == RLIM_INFINITY)
+		return true;
+	file = fopen("/proc/self/statm", "re");
+	if (!file)
+		return false;
+	page_count = fgets(text, sizeof text, file) ? strtoull(text, NULL, 10) : 0;
+	fclose(file);
+	return page_count > 0 && page_count * (uint64_t)getpagesize() + order_bytes(order) <= limit.rlim_cur / 4 * 3;
+}
+
 /* Whether a quarter of the memory, and of the directory of segments, stays available if so much is taken. */
 static bool has_spare(const struct memory_maker *maker, uint64_t need, uint64_t have)
 {
@@ -101,7 +120,7 @@ static int room_check(const struct memory_maker *maker, struct segment_order *or
 	uint64_t need = order_bytes(order), have = memory_available_bytes();
 
 	order->lacking_bytes = need;
-	if (order->is_optional && !has_spare(maker, need, have))
+	if (order->is_optional && !(has_spare(maker, need, have) && has_spare_addresses(order)))
 		return reason_set(&order->reason, STATUS_EMEMORY, "less than a quarter of the memory would stay available");
 	if (order->first_step_bytes > 0 && first_step_check(order, need + order->first_step_bytes) != 0)
 		return STATUS_EMEMORY;

@@ -6,6 +6,7 @@ import resource
 import subprocess
 from contextlib import ExitStack
 from ctypes import byref, c_void_p
+from pathlib import Path
 
 import emad
 import numpy as np
@@ -33,6 +34,21 @@ def models_make(client, names):
     for name in names:
         with client.trainer(name, WEIGHTS, profiles=PROFILES) as trainer:
             trainer.push(1, WEIGHTS, wait=True)
+
+
+def test_readers_leave_address_space_for_another_model(process):
+    weights = {"w": np.ones(1 << 18, np.float32)}
+    process.configuration.write_text(process.configuration.read_text() + "[limits]\nlease-min=1h\n")
+    process.start()
+    with emad.Client(process.url) as client, client.trainer("read", weights) as trainer, ExitStack() as views:
+        for step in 1, 2, 3:
+            trainer.push(step, weights, wait=True)
+            views.enter_context(client.view("read"))
+        used = int(Path(f"/proc/{process.process.pid}/statm").read_text().split()[0]) * resource.getpagesize()
+        resource.prlimit(process.process.pid, resource.RLIMIT_AS, (used * 5 // 4,) * 2)
+        with pytest.raises(emad.TimeoutError):
+            trainer.push(4, weights, wait=True, timeout=0.2)
+        assert len(client.show("read")["slots"]) == 3
 
 
 # ---- open files ------------------------------------------------------------------------------------------------------

@@ -91,7 +91,7 @@ class Missed:
         if skipped:
             _log.warning(
                 "'%s': %d of its updates were skipped because the daemon lagged behind training. Update less often "
-                "(every=), or give the daemon more CPU",
+                "(every=), give the daemon more CPU, or have readers close their views sooner",
                 self.name,
                 skipped,
             )

@@ -289,7 +289,9 @@ def test_peers_that_are_slow_are_ended_at_their_deadlines(opened):
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    "opened", [{"limits": LIMITS + "slots=3\nlease-min=500ms\nmessage-timeout=3s\n", "network": "keepalive=60s\n"}], indirect=True
+    "opened",
+    [{"limits": LIMITS + "slots=3\nlease-min=500ms\nmessage-timeout=3s\n", "network": "keepalive=60s\n"}],
+    indirect=True,
 )
 def test_readers_that_never_read_hold_nothing_up(opened):
     """Fifty ask for all of an image, again and again, and never read an answer; four do so by HTTP."""

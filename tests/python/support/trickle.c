@@ -2,7 +2,6 @@
  * For LD_PRELOAD: while the file that TRICKLE_WHILE names exists, the run "neighbour" is written a few bytes at a time.
  * If that file is not empty, nothing is written.
  */
-#define _GNU_SOURCE
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>

@@ -30,14 +30,14 @@ def gate_library(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.parametrize("has_memory", [True, False], ids=["memory", "no_memory"])
-@pytest.mark.parametrize("world", [1, 2], ids=["whole", "shards"])
+@pytest.mark.parametrize(("world", "is_node"), [(1, False), (2, False), (2, True)], ids=["whole", "shards", "node"])
 @pytest.mark.parametrize(
     "holders",
     [pytest.param(group, marks=[] if group in QUICK else [pytest.mark.long]) for group in GROUPS],
     ids=lambda group: "+".join(holder.__name__ for holder in group),
 )
-def test_holders_of_versions_cost_no_update(tmp_path, gate_library, holders, world, has_memory) -> None:
-    run = Run(tmp_path, gate_library, world, has_memory)
+def test_holders_of_versions_cost_no_update(tmp_path, gate_library, holders, world, is_node, has_memory) -> None:
+    run = Run(tmp_path, gate_library, world, is_node, has_memory)
     try:
         with warnings.catch_warnings(record=True) as said:
             warnings.simplefilter("always", emad.DaemonWarning)
@@ -52,7 +52,7 @@ def test_holders_of_versions_cost_no_update(tmp_path, gate_library, holders, wor
         assert (shown["step"], shown["updates"], shown["lost"]) == (run.step, run.step, 0)
         assert counters["versions_published"] == run.step + 1
         if has_memory:
-            assert slot_count <= 2 + len(holders)
+            assert slot_count <= 2 + is_node + len(holders)
             assert (shown["reader_wait_ms"], counters["leases_revoked"], said) == (None, 0, [])
         else:
             assert slot_count <= 3 and len(said) <= 1

@@ -34,9 +34,12 @@ def wait_until(condition: Callable[[], object]) -> None:
 
 
 class Run:
-    """Without spare memory, memory-max has room for three slots and two stages."""
+    """Without spare memory, memory-max has room for three slots and two stages.
 
-    def __init__(self, directory: Path, gate_library: Path, world: int, has_memory: bool) -> None:
+    A node of a sharded run hears nothing of the other nodes. It differs in keeping the version before the newest.
+    """
+
+    def __init__(self, directory: Path, gate_library: Path, world: int, is_node: bool, has_memory: bool) -> None:
         self.directory, self.gate_library, self.has_memory = directory, gate_library, has_memory
         self.tcp = ("127.0.0.1", free_port())
         limits = "lease-min=1h" if has_memory else "lease-min=200ms\nmemory-max=46M"
@@ -49,6 +52,9 @@ class Run:
         self.expected = [np.float32(0)]  # The EMA in the process, by step.
         self.part = ELEMENTS // world
         self.trainers = list(self.threads.map(lambda rank: self._register(rank, world), range(world)))
+        for trainer in self.trainers if is_node else ():
+            trainer.flush()
+            trainer._join_ballot(1)
 
     def _register(self, rank: int, world: int) -> emad.Trainer:
         return self.client.trainer(

@@ -86,8 +86,10 @@ def c_steps(host: Host) -> Iterator[int]:
 class History:
     """A run that three evaluators follow. It goes on when all of them have taken what is due."""
 
-    def __init__(self, host: Host) -> None:
-        self.host, self.job = host, Job(host).open().train().validate()
+    def __init__(self, host: Host, first_step: int = 1) -> None:
+        self.host, self.job = host, Job(host).open()
+        if first_step:
+            self.train_to(first_step, is_due=False)
         self.taken = {steps: queue.SimpleQueue() for steps in (python_steps, emactl_steps, c_steps)}
         for steps in self.taken:
             threading.Thread(target=self._follow, args=[steps], daemon=True).start()
@@ -100,8 +102,8 @@ class History:
         except Exception as error:  # noqa: BLE001  # The test fails with it.
             self.taken[steps].put(error)
 
-    def expect(self, step: int | None) -> None:
-        found = {steps.__name__: taken.get(timeout=WAIT_SECONDS) for steps, taken in self.taken.items()}
+    def expect(self, step: int | None, *only: Callable[[Host], Iterator[int]]) -> None:
+        found = {steps.__name__: self.taken[steps].get(timeout=WAIT_SECONDS) for steps in only or self.taken}
         assert found == dict.fromkeys(found, step)
 
     def train_to(self, step: int, is_due: bool = True) -> None:
@@ -136,6 +138,20 @@ def test_three_evaluators_take_the_same_versions(host: Host, history: str) -> No
         run.train_to(33, is_due=False)
     run.job.close()
     run.expect(run.job.ema.step)
+    run.expect(None)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("first_step", "takers"),
+    [(0, [python_steps, emactl_steps]), (10, [python_steps, emactl_steps, c_steps]), (12, [c_steps])],
+)
+def test_the_version_that_a_watch_finds_is_due_as_documented(host: Host, first_step: int, takers: list) -> None:
+    """Only here do the evaluators differ, and released programs rely on each of the two rules."""
+    run = History(host, first_step)
+    run.expect(first_step, *takers)
+    run.job.skip(19 - first_step).train().close()
+    run.expect(20)
     run.expect(None)
 
 

@@ -37,6 +37,7 @@ struct run_state {
 	bool has_ended;
 	bool is_trained;     /* a trainer has the run, or is expected back after a restart of the daemon */
 	bool is_provisional; /* a job has loaded a state, and has not updated it yet */
+	bool is_resuming;    /* the run has gone back, and has had no update since */
 };
 
 static int state_request(struct emad_client *client, const char *model, struct run_state *ret_state)
@@ -52,6 +53,7 @@ static int state_request(struct emad_client *client, const char *model, struct r
 		.has_ended = json_slice_is(json_slice_member(shown, "closed"), "true"),
 		.is_trained = node.bytes > 0 && !json_slice_is(node, "null"),
 		.is_provisional = json_slice_is(json_slice_member(shown, "provisional"), "true"),
+		.is_resuming = json_slice_is(json_slice_member(shown, "resuming"), "true"),
 	};
 	(void)json_slice_string(json_slice_member(shown, "lineage"), ret_state->lineage, sizeof(ret_state->lineage));
 	while (json_slice_next(&ranks, &row))
@@ -124,7 +126,7 @@ static int next_once(struct emad_watch *watch, int timeout_ms)
 		return error_set(EMAD_ENOVERSION, "it has no new version");
 	if (state.has_ended)
 		return state.published_us == watch->taken.published_us ? 0 : version_take(watch, 0, timeout_ms);
-	if (!state.is_provisional && emad_due_see(&watch->due, state.step))
+	if (!state.is_provisional && emad_due_see(&watch->due, state.step) && !state.is_resuming)
 		emad_due_resume(&watch->due, state.lineage);
 	/* The last version of an interrupted run is due. A trainer may push without a connection, so look twice. */
 	if (is_idle && watch->idle_us == state.published_us &&

@@ -336,10 +336,16 @@ static void rollback_follow(struct version_wait *versions, uint64_t step)
 	json_t *shown = details_ask(versions);
 	const char *text = json_string_value(json_object_get(shown, "lineage"));
 	struct lineage lineage;
+	uint64_t resumed_step = step;
 
-	emad_due_resume(&versions->due, text);
-	if (text && lineage_parse(text, strlen(text), &lineage) && lineage_fork_step(&lineage) <= step)
-		output_note(versions->emactl, "training was rolled back to step %" PRIu64, lineage_fork_step(&lineage));
+	if (!json_object_get(shown, "resuming")) {
+		const bool is_known = text && lineage_parse(text, strlen(text), &lineage);
+
+		emad_due_resume(&versions->due, text);
+		resumed_step = is_known ? lineage_fork_step(&lineage) : NO_STEP;
+	}
+	if (resumed_step <= step)
+		output_note(versions->emactl, "training was rolled back to step %" PRIu64, resumed_step);
 	else
 		output_note(versions->emactl, "training has started again, and is at step %" PRIu64, step);
 	json_decref(shown);

@@ -307,8 +307,9 @@ def _look(daemons: Sequence[Connection], model: str, due: CDue, end: _End) -> No
     steps = [row["step"] for row in rows if row is not None and row["step"] is not None]
     if len(steps) == len(rows) and _library.load().emad_due_see(byref(due), min(steps)):
         with contextlib.suppress(AwayError, ShutdownError, NoModelError, EmadTimeoutError):
-            lineage = daemons[0].show(model, daemons[0].timeout).get("lineage") or ""
-            _library.load().emad_due_resume(byref(due), lineage.encode())
+            shown = daemons[0].show(model, daemons[0].timeout)
+            if not shown.get("resuming"):
+                _library.load().emad_due_resume(byref(due), (shown.get("lineage") or "").encode())
     if end.is_awaited and any(row and "closed" not in row for row in rows):
         raise VersionError("this daemon is too old for until_end: upgrade it, or pass until_step")
     if len(set(steps)) == 1 and all(end.is_finished(row, due.until) for row in rows):

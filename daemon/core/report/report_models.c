@@ -468,6 +468,17 @@ static json_t *awaited(const struct model *model)
 	return json_null();
 }
 
+/* Whether the run has gone back or is resumed, and has had no update since. Its lineage does not show that yet. */
+static bool is_resuming(const struct model *model)
+{
+	const struct lineage *lineage = &model->facts.lineage;
+
+	if (lineage->count < 2 || lineage_first_step(lineage) != NO_STEP)
+		return false;
+	/* Loading a run starts a branch too, and must not change its reports. */
+	return lineage->branches[lineage->count - 2].end_version != 0 || trainer_is_connected(&model->ranks[0].trainer);
+}
+
 char *report_show(const struct service *service, const struct model *model, bool tensors)
 {
 	bool is_whole = true, *whole = &is_whole;
@@ -496,6 +507,8 @@ char *report_show(const struct service *service, const struct model *model, bool
 	guards_format(&model->facts.guards, guards, sizeof guards);
 	report_put(whole, root, "guards", json_string(guards));
 	report_put(whole, root, "lineage", report_lineage(&model->facts.lineage));
+	if (is_resuming(model))
+		report_put(whole, root, "resuming", json_true());
 	report_put(whole, root, "continued_by", report_continued(&model->facts));
 	report_put(whole, root, "stride", report_number(model->facts.stride));
 	report_put(whole, root, "policy", json_string(model->facts.coalesces ? "coalesce" : "block"));

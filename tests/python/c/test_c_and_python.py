@@ -9,6 +9,7 @@ import json
 import queue
 import subprocess
 import threading
+import time
 import warnings
 from collections.abc import Callable, Iterator
 
@@ -114,7 +115,7 @@ class History:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("history", ["finished", "killed", "resumed", "rolled back", "rerun"])
+@pytest.mark.parametrize("history", ["finished", "killed", "resumed", "resumed slowly", "rolled back", "rerun"])
 def test_three_evaluators_take_the_same_versions(host: Host, history: str) -> None:
     run = History(host)
     run.train_to(10)
@@ -131,8 +132,10 @@ def test_three_evaluators_take_the_same_versions(host: Host, history: str) -> No
     if history == "rolled back":
         subprocess.run([BUILD / "emactl", "rollback", "net", "--step=12", "-s", host.daemon.url], check=True)
         run.expect(12)
-    if history in ("resumed", "rolled back", "rerun"):
+    if history not in ("finished", "killed"):
         run.job = Job(host, start=None if history == "rerun" else checkpoint).open()
+        if history == "resumed slowly":  # The evaluators look at the run before its first update, when nothing is due.
+            time.sleep(1.5)
         run.train_to(23)
         run.train_to(30)
         run.train_to(33, is_due=False)

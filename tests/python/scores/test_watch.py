@@ -216,6 +216,30 @@ def test_it_names_the_step_from_which_training_has_resumed(watch, client, name):
         assert seen.process.stderr.readline().decode() == "training was rolled back to step 20\n"
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("is_second_resume", [False, True])
+def test_nothing_is_due_between_a_resume_and_its_first_update(watch, client, name, is_second_resume):
+    state = {"w": numpy.zeros(2, numpy.float32)}
+    if is_second_resume:
+        with client.trainer(name, state) as trainer:
+            trainer.push(5, state, wait=True)
+            client.checkpoint(name)
+            trainer.push(7, state, wait=True)
+    with client.trainer(name, state, **({"start_step": 6, "rewind": "back"} if is_second_resume else {})) as trainer:
+        trainer.push(25, state, wait=True)
+        client.checkpoint(name)
+        trainer.push(90, state, wait=True)
+        seen = watch(name, "--every", 10, "--until-step", 100)
+        assert [seen.line().split()[0] for _ in range(2)] == ["STEP", "90"]
+        seen.process.send_signal(signal.SIGSTOP)
+    with client.trainer(name, state, start_step=26, rewind="back") as trainer:
+        assert client.show(name)["resuming"]
+        seen.process.send_signal(signal.SIGCONT)
+        assert seen.process.stderr.readline().decode() == "training was rolled back to step 25\n"
+        trainer.push(30, state, wait=True)
+        assert seen.line().split()[0] == "30" and "resuming" not in client.show(name)
+
+
 def test_a_warning_is_printed_once(watch, trainer, name, tmp_path):
     trainer.push(1)
     seen = watch(name, "--dir", tmp_path, "--exec", "true", "--score", "loss", "--until-step", 2)

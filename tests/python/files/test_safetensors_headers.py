@@ -191,7 +191,9 @@ def test_every_header_is_read_as_by_the_formats_own_library(emactl: str, tmp_pat
         read_count += 1
         tensors, metadata = wanted
         assert (row["tensors"], row["metadata"]) == (len(tensors), metadata), path.read_bytes()
-        if tensors and read_count % 8 == 0:
+        # merge refuses weights of this shape, which DeepSpeed saves as placeholders; test_merge_shares.py shows that.
+        has_placeholder = any(name.endswith("weight") and one["shape"] == [0] for name, one in tensors.items())
+        if tensors and read_count % 8 == 0 and not has_placeholder:
             output = tmp_path / "merged.safetensors"
             merge = [emactl, "merge", "--quiet", "--shape", "uniform", "-o", output, path, path]
             subprocess.run(merge, check=True, timeout=WAIT_SECONDS)

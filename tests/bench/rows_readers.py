@@ -61,7 +61,7 @@ def rows(quick: bool) -> list[Row]:
             while len(views) < count:
                 views.append(stack.enter_context(daemon.client.view("read")))
                 read.step_ms()
-            ours, theirs = zip(*((read.step_ms(), alone.step_ms()) for _ in rounds(2 if quick else 15, 60)))
+            ours, theirs = zip(*((read.step_ms(), alone.step_ms()) for _ in rounds(2 if quick else 31, 120)))
             title = f"{count} sleeping reader{'' if count == 1 else 's'} during a checkpoint"
             found.append(compared("readers", title, "ms", ours, "alone", theirs, GOAL))
         if writing.poll() is not None:

@@ -127,7 +127,7 @@ def whole_steps(daemon: Daemon, width: int, batch: int, round_count: int, goals:
             return {**found, "emad": steps_measure(daemon, averaged, lambda: ema.update(averaged.model), ema.flush)}
 
         measure()  # not counted: in the first steps PyTorch gets its memory for gradients from the system
-        measured = [measure() for _ in rounds(round_count, 60)]
+        measured = [measure() for _ in rounds(round_count, 120)]
     daemon.client.remove(ema.name)
     count = sum(parameter.numel() for parameter in averaged.model.parameters())
     title = (
@@ -147,9 +147,9 @@ def rows(quick: bool) -> list[Row]:
     with Daemon() as daemon, freed_memory_kept():
         with threads(1):
             found = whole_steps(
-                daemon, *sizes[0], 2 if quick else 11, {"foreach": GOAL_ONE_CORE, "no EMA": AIM_ONE_CORE}
+                daemon, *sizes[0], 2 if quick else 31, {"foreach": GOAL_ONE_CORE, "no EMA": AIM_ONE_CORE}
             )
-        round_count = 2 if quick else 11
+        round_count = 2 if quick else 31
         found += whole_steps(daemon, *sizes[0], round_count, {"foreach": GOALS_ALL_CORES[0], FLOOR: None})
         found.append(floor(sizes[0][0], round_count, found[-1]))
         for size, goal in zip(sizes[1:], GOALS_ALL_CORES[1:]):

@@ -281,6 +281,8 @@ static void verdicts_await(struct emad_trainer *trainer, int64_t until_ms)
 	if (client_ask(trainer->client, &request, until_ms + WAIT_MARGIN_MS, &answer, NULL) != 0)
 		return;
 	info_answered(&trainer->info, &answer.reply);
+	if (answer.reply.present & REPLY_HAS(warning))
+		info_warning(&trainer->info, answer.reply.warning);
 	client_answer_finish(&answer);
 }
 

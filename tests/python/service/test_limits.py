@@ -4,6 +4,7 @@ import json
 import os
 import resource
 import subprocess
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack
 from ctypes import byref, c_void_p
 from pathlib import Path
@@ -49,6 +50,25 @@ def test_readers_leave_address_space_for_another_model(process):
         with pytest.raises(emad.TimeoutError):
             trainer.push(4, weights, wait=True, timeout=0.2)
         assert len(client.show("read")["slots"]) == 3
+
+
+@pytest.mark.long
+def test_a_close_that_waits_for_readers_names_them(process, caplog):
+    process.configuration.write_text(process.configuration.read_text() + "[limits]\nslots=3\nlease-min=1h\n")
+    process.start()
+    with emad.Client(process.url) as client, emad.Client(process.url) as reader, ThreadPoolExecutor() as pool:
+        trainer = client.trainer("read", WEIGHTS)
+        with ExitStack() as views:
+            for step in 1, 2, 3:
+                trainer.push(step, WEIGHTS, wait=True)
+                views.enter_context(reader.view("read"))
+            trainer.push(4, WEIGHTS)
+            closing = pool.submit(trainer.close)
+            while (reader.show("read")["reader_wait_ms"] or 0) < 1000:
+                assert not wait([closing], 0.05).done
+        closing.result()
+        assert reader.show("read")["step"] == 4
+    assert caplog.text.count("readers of old versions") == 1
 
 
 # ---- open files ------------------------------------------------------------------------------------------------------

@@ -102,6 +102,11 @@ class DiskCheck:
                 time.sleep(min(pause, left))
                 pause *= 1.5
 
+    def log_once(self, text: str) -> None:
+        """Logs a warning of the daemon, unless the user has seen it."""
+        if self._told.take(text):
+            _log.warning("'%s': %s", self._name, text)
+
     def _poll(self, timeout: float | None = None) -> Mapping[str, Any] | None:
         """Returns the status of the checkpoint while it is unfinished.
 
@@ -123,8 +128,8 @@ class DiskCheck:
         space_warning = checkpoint.get("space_warning")
         if checkpoint["failures"] and not has_other_trainer:
             self._warn(checkpoint, checkpoint["error"] or "")
-        elif space_warning and self._rank == 0 and self._told.take(space_warning):
-            _log.warning("'%s': %s", self._name, space_warning)
+        elif space_warning and self._rank == 0:
+            self.log_once(space_warning)
         log_end(self._name, shown)
         return None
 

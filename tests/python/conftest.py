@@ -49,11 +49,13 @@ emad.Client.__init__.__defaults__ = (None, float(WAIT_SECONDS))
 # A read waits as long for a daemon that is away, and many tests kill theirs. So that wait passes in one second.
 # faults/test_restart_waits.py tests it with a clock of its own.
 restarts.time = types.SimpleNamespace(monotonic=lambda: time.monotonic() * WAIT_SECONDS, sleep=time.sleep)
-# Many tests need a background copy, and so an idle CPU, whatever the machine has. ema/test_idle_cpu.py takes it away.
-cpu_count, emad._library.cpu_count = emad._library.cpu_count, lambda: sys.maxsize
+cpu_count = emad._library.cpu_count  # the machine's own
 
 
 def pytest_configure(config):
+    # Many tests need a background copy, and so an idle CPU, whatever the machine has. ema/test_idle_cpu.py takes it
+    # away. The benchmarks import this file too, and must count the real CPUs.
+    emad._library.cpu_count = lambda: sys.maxsize
     # A program that a shell starts in the background ignores SIGINT, and passes that on to whatever it starts.
     signal.signal(signal.SIGINT, signal.default_int_handler)
     config.addinivalue_line("markers", "sweep: takes a sample, and everything with EMAD_TEST_ALL=1 (`make check-faults`)")

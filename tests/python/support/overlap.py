@@ -11,7 +11,7 @@ from emad._push.background import Background
 
 STEPS = CHECKED_STEPS + 5
 
-_library.cpu_count = lambda: sys.maxsize  # As in conftest.py, which the ranks of a job may not import.
+_library.cpu_count = lambda: sys.maxsize  # As in conftest.py, which does that only in pytest's process.
 
 
 @contextlib.contextmanager

@@ -567,7 +567,7 @@ const struct command COMMAND_SHOW = {
 		"is that of its latest update that was averaged or refused, such as applied or nonfinite.\n"
 		"continued_by (uid or token, and step) says who has last taken over from another user, and after which step.\n"
 		"reader_wait_ms is how long the latest job has waited for readers, or null if it has not.\n"
-		"resuming appears, and is true, between a rollback or a resume and the next update.\n",
+		"resuming is true from a rollback or resume until the next update, and may be missing.\n",
 	.options = SHOW_OPTIONS,
 	.examples = "  emactl show run42/net\n"
 		    "  emactl show run42/net --tensors | less\n"

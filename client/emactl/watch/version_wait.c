@@ -335,15 +335,13 @@ static void rollback_follow(struct version_wait *versions, uint64_t step)
 {
 	json_t *shown = details_ask(versions);
 	const char *text = json_string_value(json_object_get(shown, "lineage"));
+	const json_t *resuming = json_object_get(shown, "resuming");
 	struct lineage lineage;
-	uint64_t resumed_step = step;
+	const bool is_known = text && lineage_parse(text, strlen(text), &lineage);
+	const uint64_t resumed_step = json_is_true(resuming) ? step : is_known ? lineage_fork_step(&lineage) : NO_STEP;
 
-	if (!json_object_get(shown, "resuming")) {
-		const bool is_known = text && lineage_parse(text, strlen(text), &lineage);
-
+	if (json_is_false(resuming))
 		emad_due_resume(&versions->due, text);
-		resumed_step = is_known ? lineage_fork_step(&lineage) : NO_STEP;
-	}
 	if (resumed_step <= step)
 		output_note(versions->emactl, "training was rolled back to step %" PRIu64, resumed_step);
 	else

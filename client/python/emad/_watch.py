@@ -308,7 +308,7 @@ def _look(daemons: Sequence[Connection], model: str, due: CDue, end: _End) -> No
     if len(steps) == len(rows) and _library.load().emad_due_see(byref(due), min(steps)):
         with contextlib.suppress(AwayError, ShutdownError, NoModelError, EmadTimeoutError):
             shown = daemons[0].show(model, daemons[0].timeout)
-            if not shown.get("resuming"):
+            if shown.get("resuming") is False:  # Otherwise the lineage may lack the latest resume.
                 _library.load().emad_due_resume(byref(due), (shown.get("lineage") or "").encode())
     if end.is_awaited and any(row and "closed" not in row for row in rows):
         raise VersionError("this daemon is too old for until_end: upgrade it, or pass until_step")

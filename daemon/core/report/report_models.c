@@ -468,15 +468,18 @@ static json_t *awaited(const struct model *model)
 	return json_null();
 }
 
-/* Whether the run has gone back or is resumed, and has had no update since. Its lineage does not show that yet. */
-static bool is_resuming(const struct model *model)
+/*
+ * Says whether the run has gone back or is resumed, and has had no update since; its lineage does not show that yet.
+ * Loading a run starts a branch too, and must not change its reports. So a run without a trainer only tells a rollback.
+ */
+static void resuming_put(bool *whole, const struct model *model, json_t *root)
 {
 	const struct lineage *lineage = &model->facts.lineage;
+	const bool is_resuming = lineage->count > 1 && lineage_first_step(lineage) == NO_STEP;
 
-	if (lineage->count < 2 || lineage_first_step(lineage) != NO_STEP)
-		return false;
-	/* Loading a run starts a branch too, and must not change its reports. */
-	return lineage->branches[lineage->count - 2].end_version != 0 || trainer_is_connected(&model->ranks[0].trainer);
+	if (trainer_is_connected(&model->ranks[0].trainer) ||
+	    (is_resuming && lineage->branches[lineage->count - 2].end_version != 0))
+		report_put(whole, root, "resuming", json_boolean(is_resuming));
 }
 
 char *report_show(const struct service *service, const struct model *model, bool tensors)
@@ -507,8 +510,7 @@ char *report_show(const struct service *service, const struct model *model, bool
 	guards_format(&model->facts.guards, guards, sizeof guards);
 	report_put(whole, root, "guards", json_string(guards));
 	report_put(whole, root, "lineage", report_lineage(&model->facts.lineage));
-	if (is_resuming(model))
-		report_put(whole, root, "resuming", json_true());
+	resuming_put(whole, model, root);
 	report_put(whole, root, "continued_by", report_continued(&model->facts));
 	report_put(whole, root, "stride", report_number(model->facts.stride));
 	report_put(whole, root, "policy", json_string(model->facts.coalesces ? "coalesce" : "block"));

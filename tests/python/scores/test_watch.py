@@ -237,7 +237,7 @@ def test_nothing_is_due_between_a_resume_and_its_first_update(watch, client, nam
         seen.process.send_signal(signal.SIGCONT)
         assert seen.process.stderr.readline().decode() == "training was rolled back to step 25\n"
         trainer.push(30, state, wait=True)
-        assert seen.line().split()[0] == "30" and "resuming" not in client.show(name)
+        assert seen.line().split()[0] == "30" and client.show(name)["resuming"] is False
 
 
 def test_a_warning_is_printed_once(watch, trainer, name, tmp_path):

@@ -476,9 +476,10 @@ static void resuming_put(bool *whole, const struct model *model, json_t *root)
 {
 	const struct lineage *lineage = &model->facts.lineage;
 	const bool is_resuming = lineage->count > 1 && lineage_first_step(lineage) == NO_STEP;
+	const struct trainer *trainer = &model->ranks[0].trainer;
+	const bool has_trainer = trainer->attached_peer != 0 || trainer->registered_peer != 0; /* or awaits one */
 
-	if (trainer_is_connected(&model->ranks[0].trainer) ||
-	    (is_resuming && lineage->branches[lineage->count - 2].end_version != 0))
+	if (has_trainer || (is_resuming && lineage->branches[lineage->count - 2].end_version != 0))
 		report_put(whole, root, "resuming", json_boolean(is_resuming));
 }
 

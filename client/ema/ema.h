@@ -14,7 +14,9 @@
 enum {
 	EMA_RANKS_WARNING_MS = 10000,
 	EMA_NEWS_MS = 500, /* between two looks for a warning during a long wait */
-	/* This byte of a record's lineage, behind its text, is 1 if all missed steps were skipped on purpose. */
+	/* Behind the text of a record's lineage: `missed` as it was saved, in 8 bytes. Older records lack it. */
+	EMA_RECORD_MISSED_AT = 470,
+	/* The byte after those is 1 if all of these steps were skipped on purpose. */
 	EMA_RECORD_SKIPPED_AT = 478,
 };
 

@@ -120,6 +120,13 @@ static void ema_save(void)
 		fwrite(&record, sizeof(record), 1, stdout);
 }
 
+/* Answers with what a program would put into its checkpoint, whatever has become of the last save. */
+static void saved_show(void)
+{
+	answer(0, &saved);
+	fwrite(&record, sizeof(record), 1, stdout);
+}
+
 static void watch_open(void)
 {
 	const int code = emad_client_open(word(), 240000, &client), every = number();
@@ -174,6 +181,8 @@ int main(void)
 			answer(emad_ema_read(ema, copy.data), &copy);
 		else if (strcmp(command, "save") == 0)
 			ema_save();
+		else if (strcmp(command, "saved") == 0)
+			saved_show();
 		else if (strcmp(command, "score") == 0)
 			answer(emad_ema_score(ema, "loss", number(), EMAD_SCORE_LOWER), NULL);
 		else if (strcmp(command, "close") == 0)

@@ -166,10 +166,10 @@ class Job:
             assert any("missed" in text for text in rank.warnings[before:]) == self.ema.has_failed
         return self
 
-    def save(self) -> Checkpoint:
+    def save(self, command: str = "save") -> Checkpoint:
         values, records = SAMPLE, set()
         for rank in self.ranks:
-            rank.call("save")
+            rank.call(command)
             values = rank.receive(values)
             records.add(rank.process.stdout.read(512))
         (record,) = records

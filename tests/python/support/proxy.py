@@ -90,6 +90,11 @@ class Proxy:
                 end.shutdown(socket.SHUT_RDWR)
             end.close()
 
+    def cut_in(self, count):
+        """Cuts once, after so many more bytes from clients."""
+        with self._lock:
+            self._cut_after = self.passed + count
+
     def cut(self):
         """Ends all connections; new ones are possible."""
         with self._lock:

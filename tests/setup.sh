@@ -3,7 +3,7 @@
 # Makes a Debian or Ubuntu machine ready, installing only what is missing, so that running it again costs a moment.
 #
 #   tests/setup.sh build ...    Debian packages by purpose: build, check, lint, lint-c, web, browser, network, mounts, fuzz, systemd,
-#                               wheel, python-debian, python-demo, bench, deb, distributions, cluster, aarch64
+#                               wheel, python-debian, python-demo, bench, deb, distributions, cluster, aarch64, gvisor
 #   tests/setup.sh list PURPOSE prints their names instead
 #   tests/setup.sh python       an interpreter with PyTorch for tests and bench; prints its path
 #   tests/setup.sh demo         all that the demo needs, with any PyTorch that is there; prints the interpreter's path
@@ -88,7 +88,7 @@ demo_venv=build/demo/python
 # The oldest PyTorch that the package supports. Ubuntu 22.04 has an older one, and 24.04 has none.
 torch_min=1.13
 # Not every system has these packages. Their tests are then skipped, and an older clang brings its runtime itself.
-optional=' chromium prometheus wrk libclang-rt-dev '
+optional=' chromium prometheus wrk libclang-rt-dev runsc '
 has_lists=no
 
 say() {
@@ -111,6 +111,7 @@ packages() {
 	cluster) echo qemu-system-x86 python3-numpy iproute2 kmod cpio e2fsprogs util-linux ;;
 	mounts) echo bindfs btrfs-progs ;;
 	network) echo iproute2 nftables openssl ;;
+	gvisor) echo runsc ;;
 	lint) echo python3 python3-pyflakes shellcheck cppcheck git mandoc ;;
 	lint-c) echo clang-format clang-tidy ;;
 	fuzz) echo clang libclang-rt-dev llvm ;;

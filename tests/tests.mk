@@ -119,6 +119,7 @@ faults_needs := $(faults_programs) $(scarce_programs)
 network_jobs := $(patsubst %,python:%,$(call marked,network))
 preemption_jobs := python:tests/python/distributed/test_preemption.py:-k:uninterrupted
 random_gpu_jobs := python:tests/python/integrations/test_random_gpu_jobs.py
+gvisor_jobs := python:tests/python/faults/test_gvisor.py
 mounts_jobs := python:tests/python/storage/test_network_mount.py
 released_files := $(wildcard tests/python/*/test_released*.py)
 # Files that have a target of their own run there. The longest file runs in two processes.
@@ -279,6 +280,9 @@ check-gpu-jobs: ## Long tests: GPU_JOBS (300) random jobs on two ranks of a simu
 check-mounts: ## Long tests: runs on two nodes, and the file commands, on a mount that behaves like NFS; needs root
 	$(call set_up,,mounts)
 	$(call run_with_python,mounts,EMAD_TEST_MOUNTS=1)
+check-gvisor: ## Compatibility tests: short jobs in the gVisor sandbox, without a network; needs root
+	$(call set_up,,gvisor)
+	$(call run_with_python,gvisor)
 check-cluster: ## Long tests: jobs on real NFS 4.2 and 3 and in cgroups, in virtual machines on x86-64; twelve minutes
 	$(call set_up,,cluster)
 	+@$(inner) all && tests/cluster/all.sh

@@ -10,6 +10,7 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/mman.h>
+#include <sys/param.h>
 #include <sys/resource.h>
 #include <unistd.h>
 
@@ -86,7 +87,7 @@ static int first_step_check(struct segment_order *order, uint64_t need)
 	                  "the EMA, the gradients and the optimizer state together need %" PRIu64 " MB, but only "
 	                  "%" PRIu64 " MB are left in this container (%d MB must stay free): give the container more "
 	                  "memory, or train a smaller model",
-	                  need / 1000000, have / 1000000, SPARE_BYTES / 1000000);
+	                  MAX(need / 1000000, 1), have / 1000000, SPARE_BYTES / 1000000);
 }
 
 /* Whether a quarter of the address space that `ulimit -v` allows stays free. A hole has its addresses already. */
@@ -129,7 +130,7 @@ static int room_check(const struct memory_maker *maker, struct segment_order *or
 		return reason_set(&order->reason, STATUS_EMEMORY,
 		                  "%" PRIu64 " MB are needed, but only %" PRIu64 " MB are available %s (%d MB must "
 		                  "stay free): free some memory",
-		                  need / 1000000, have / 1000000,
+		                  MAX(need / 1000000, 1), have / 1000000,
 		                  memory_group_available_bytes() <= have ? "in this container" : "on this host", SPARE_BYTES / 1000000);
 	}
 	return maker->directory.fd >= 0 ? memory_directory_check(&maker->directory, need, &order->reason) : 0;

@@ -11,6 +11,7 @@
 #include <stdio.h>
 #include <string.h>
 #include <sys/file.h>
+#include <sys/param.h>
 #include <sys/stat.h>
 #include <sys/statvfs.h>
 #include <sys/vfs.h>
@@ -153,8 +154,8 @@ int memory_directory_check(const struct memory_directory *directory, uint64_t by
 	                  "%" PRIu64 " MB are needed and %" PRIu64 " of %" PRIu64 " MB are free in the shared memory "
 	                  "directory '%s': make that file system larger (mount -o remount,size=...; docker run "
 	                  "--shm-size=...)",
-	                  bytes / 1000000, free_bytes / 1000000, (uint64_t)system.f_blocks * system.f_frsize / 1000000,
-	                  directory->path);
+	                  MAX(bytes / 1000000, 1), free_bytes / 1000000,
+	                  (uint64_t)system.f_blocks * system.f_frsize / 1000000, directory->path);
 }
 
 bool memory_directory_has_spare(const struct memory_directory *directory, uint64_t bytes)

@@ -12,6 +12,7 @@
 #include "daemon/core/model/model.h"
 #include "daemon/core/requests/call.h"
 #include "daemon/core/requests/interim.h"
+#include "daemon/core/requests/rights.h"
 
 enum {
 	SPARE_BYTES = 512, /* of a waiting request whose node is kept for the next one */
@@ -267,11 +268,15 @@ void waiting_retry(struct service *service, const struct instant *now, uint64_t 
 void waiting_fail(struct service *service, uint64_t model, const struct segment_order *order)
 {
 	TAILQ_EACH (waiting, &service->waiting, link) {
+		struct reason reason = order->reason;
+
 		if (waiting->model != model || (order->kind == ORDER_STAGES && waiting->attach_epoch != order->epoch) ||
 		    (order->kind == ORDER_PROFILE_SLOTS && !waiting->wants_profiles))
 			continue;
+		if (order->status == STATUS_EMEMORY)
+			rights_name_views(service, &waiting->exchange.peer, &reason);
 		if (!waiting->progress.is_paused)
-			waiting->protocol->fail(service, &waiting->exchange, order->status, &order->reason);
+			waiting->protocol->fail(service, &waiting->exchange, order->status, &reason);
 		waiting_drop(service, waiting);
 	}
 }

@@ -205,8 +205,8 @@ START_TEST(the_number_of_segments_is_bounded)
 	fake_trainer_join(&trainer);
 	ck_assert_str_eq(fake_host_expect(&host, fake_trainer_register(&second), STATUS_ELIMIT)->error,
 	                 "model 'second' needs 5 blocks of shared memory, "
-	                 "but only 4 of 9 (segments-max) are left. Delete a model that you no longer need "
-	                 "with 'emactl remove MODEL', or raise segments-max (under systemd it is at most 7168)");
+	                 "but only 4 of 9 (segments-max) are left. Export a finished run and remove it from this daemon, "
+	                 "or raise segments-max (under systemd it is at most 7168) and restart the daemon");
 	host.settings.segment_count_max = 10;
 	reconfigure();
 	fake_trainer_join(&second);
@@ -216,13 +216,12 @@ START_TEST(the_number_of_segments_is_bounded)
 	ck_assert_str_eq(fake_host_expect(&host, number, STATUS_ELIMIT)->error,
 	                 "model 'first' needs 8 blocks of shared memory while its previous EMA is still loaded, but "
 	                 "only 5 of 10 "
-	                 "(segments-max) are left. Delete a model that you no longer need "
-	                 "with 'emactl remove MODEL', or raise segments-max (under systemd it is at most 7168)");
+	                 "(segments-max) are left. Export a finished run and remove it from this daemon, "
+	                 "or raise segments-max (under systemd it is at most 7168) and restart the daemon");
 	host.settings.segment_count_max = 7;
 	reconfigure();
 	ck_assert_str_eq(host.event, "segments-max is 7 now, and the models take 10 shared memory segments: "
-	                             "existing models are kept, and new ones are refused until "
-	                 "'emactl remove' has made room");
+	                             "existing models are kept, and new ones are refused until they fit");
 	/* Those that are there get all that they were promised. */
 	fake_host_gone(&host, trainer.peer);
 	fake_trainer_join(&trainer);

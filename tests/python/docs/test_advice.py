@@ -8,7 +8,9 @@ import warnings
 import emad.torch
 import pytest
 import torch
+from advice import commands_in, shell  # noqa: F401
 from pages import ROOT
+from test_disk_warnings import break_disk
 
 PAGE = (ROOT / "client/docs/troubleshooting.md").read_text()
 TABLES = [table.splitlines() for table in re.findall(r"(?m)(?:^\|.*\n)+", PAGE)]
@@ -47,7 +49,7 @@ def test_no_row_advises_to_do_nothing():
 
 def test_commands_and_variables_in_the_fixes_exist():
     manual = (ROOT / "client/emactl/emactl.1").read_text().replace("\\-", "-")
-    for command, option in re.findall(r"`emactl (\w+) ?([\w-]*)`", PAGE):
+    for command, option in re.findall(r"`emactl (\w+)(?: NAME)? ?([\w-]*)`", PAGE):
         assert option in manual.split(f'\n.Ss "{command}')[1].split("\n.Ss ")[0], command
     assert [name for name in re.findall(r"`([A-Z_]+)`", PAGE) if name not in strings_of_the_code()] == []
 
@@ -80,6 +82,55 @@ def test_the_schedule_for_num_batches_tracked_copies_it(daemon, name):
         model(torch.randn(4, 2))
         ema.update(model)
         assert ema.ema[0].num_batches_tracked == 1
+
+
+def follow_row(user, daemon, message, **placeholders):
+    """Runs the row's commands in their order, with the job's address, as the head of the page says."""
+    (fix,) = [fix for _, problem, fix in ROWS if problem == f"`{message}`"]
+    user.add_namesake("net")
+    assert commands_in(fix)
+    for command in commands_in(fix):
+        words = [{"NAME": "net", **placeholders}.get(word, word) for word in command.split()]
+        user.check(" ".join(words), EMAD_SOCKET=daemon.url)
+    user.assert_untouched()
+
+
+def train(daemon, model, steps, **options):
+    with emad.torch.ModelEMA(model, decay=0.9, tau=1, name="net", url=daemon.url, **options) as ema:
+        for _ in range(steps):
+            ema.update(model)
+        return ema.updates
+
+
+def test_the_row_for_a_prefix_resumes_the_ema(own_daemon, shell):  # noqa: F811
+    model = torch.nn.Linear(2, 1)
+    train(own_daemon, torch.nn.Sequential(model), 5)
+    follow_row(shell, own_daemon, "so no tensor can be resumed", PREFIX="0.")
+    assert train(own_daemon, model, 1, resume="adapt") == 6
+
+
+@pytest.mark.parametrize(
+    ("message", "steps"), [("no longer part of the current run", [2, 3]), ("was not written", [3])]
+)
+def test_the_rows_for_an_archived_run_restore_or_delete_that_run(own_daemon, shell, message, steps):  # noqa: F811
+    for count in 2, 3:
+        train(own_daemon, torch.nn.Linear(2, 1), count, resume="never")
+    with emad.Client(own_daemon.url) as client:
+        follow_row(shell, own_daemon, message, ID=client.history("net")["archived"][0]["id"])
+        assert [row["step"] for row in (client.show("net"), *client.history("net")["archived"])] == steps
+
+
+@pytest.mark.filterwarnings("ignore::emad.DaemonWarning")
+def test_the_row_for_failing_checkpoints_saves_the_run(own_daemon, shell):  # noqa: F811
+    model = torch.nn.Linear(2, 1)
+    with emad.torch.ModelEMA(model, name="net", url=own_daemon.url) as ema:
+        break_disk(own_daemon)
+        for _ in range(3):
+            ema.update(model)
+    (own_daemon.directory / "state/checkpoints").unlink()
+    follow_row(shell, own_daemon, "checkpoints are failing")
+    with emad.Client(own_daemon.url) as client:
+        assert client.show("net")["checkpoint"]["step"] == 3
 
 
 @pytest.mark.skipif(not hasattr(torch.amp, "GradScaler"), reason="this PyTorch has no GradScaler for CPUs")

@@ -435,8 +435,8 @@ class View(Mapping):
         except (ValueError, KeyError, TypeError, AttributeError) as error:
             self.check()  # the daemon may have taken the memory back, and written something else there
             raise CorruptError(
-                f"the safetensors data of '{self.model}' is damaged: {error}. Try another version; `emactl history` "
-                "lists them"
+                f"the safetensors data of '{self.model}' is damaged: {error}. Try another version; "
+                "Client.history() lists them"
             ) from error
         if self._handle is not None:
             self.check()

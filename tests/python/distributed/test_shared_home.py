@@ -9,6 +9,7 @@ import emad
 import numpy as np
 import pytest
 import requeued_rank
+from advice import command_in, commands_in, shell  # noqa: F401
 from ranks import need_gloo
 from requeued_job import Cluster
 from requeued_rank import NAME, Launch
@@ -103,6 +104,34 @@ def test_an_error_names_from_if_the_other_shards_are_elsewhere(cluster):
             done = cluster.emactl(*command, NAME, "-o", "ema.safetensors")
             assert done.returncode != 0 and "--from" in done.stderr
         cluster.emactl("remove", NAME)
+
+
+def advice_of_rerun(cluster, hosts):
+    first, *_ = cluster.launch(Launch(hosts, 0, 4, experiment=1))
+    (text,) = [text for text in first["logged"] + first["warned"] if "restores it" in text]
+    return text
+
+
+def test_a_rerun_suggests_no_rollback_because_a_resume_restores_the_run(cluster, reference):
+    assert commands_in(advice_of_rerun(cluster, "abc")) == []
+    cluster.launch(Launch("abc", 16, 20, options=JOB.options))
+    with emad.Client() as client:
+        np.testing.assert_equal(values_of(client, best="loss"), values_of(reference, best="loss"))
+
+
+def test_with_a_disk_on_each_node_the_suggested_rollbacks_restore_the_run(tmp_path, shell):  # noqa: F811
+    shell.add_namesake(NAME)
+    cluster = Cluster(tmp_path, "local")
+    cluster.launch(Launch("ab", 0, 8))
+    text = advice_of_rerun(cluster, "ab")
+    for node, host in enumerate("ab"):
+        # On real nodes, the local disks have the same path.
+        state = cluster.state_of(host, node)
+        there = text.replace(str(cluster.state_of("a", 0)), str(state))
+        run = shell.json(f"{command_in(there, 'emactl history')} --json")["archived"][0]["run"]
+        shell.follow(there.replace("--run ID", f"--run {run}"), "emactl rollback")
+        cluster.log_out(state)
+    assert cluster.read("export", "-o", tmp_path / "ema.safetensors")[0]["step"] == 8
 
 
 def test_a_rollback_is_refused(cluster):

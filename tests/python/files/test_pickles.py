@@ -20,6 +20,7 @@ import numpy as np
 import pytest
 import torch
 import torchscript
+from advice import command_in
 from conftest import WAIT_SECONDS
 from models import WithBuffers, assert_same
 from warm_python import warm_python
@@ -228,10 +229,10 @@ def test_a_checkpoint_in_parts_is_named_with_the_way_out(tmp_path):
     pytest.importorskip(
         "torch.distributed.checkpoint.format_utils", reason="this PyTorch makes no file of such a checkpoint"
     )
-    writer = checkpoint.FileSystemWriter(tmp_path / "parts", per_thread_copy_ahead=0)  # writes without an accelerator
+    writer = checkpoint.FileSystemWriter(tmp_path / "my parts", per_thread_copy_ahead=0)  # needs no accelerator
     checkpoint.save({"model": AVERAGE, "ema": AVERAGE, "updates": 7}, storage_writer=writer)
     with pytest.raises(emad.ArgumentError, match="dcp_to_torch") as refused:
-        emad.migrate.load(tmp_path / "parts")
-    command = shlex.split(str(refused.value).split("'")[3].replace("FILE", str(tmp_path / "whole.pt")))
+        emad.migrate.load(tmp_path / "my parts")
+    command = shlex.split(command_in(str(refused.value)).replace("FILE", str(tmp_path / "whole.pt")))
     subprocess.run([warm_python(), *command[1:]], check=True, capture_output=True, timeout=WAIT_SECONDS)
     assert emad.migrate.load(tmp_path / "whole.pt").updates == 7

@@ -13,6 +13,7 @@ import emad.torch
 import numpy as np
 import pytest
 import torch
+from advice import shell  # noqa: F401
 from conftest import BUILD, IMPORT_PATH, WAIT_SECONDS, DaemonProcess
 from ema_classes import Training, plain
 from name_state import state_of
@@ -235,7 +236,8 @@ def test_no_limit_deletes_a_run_while_it_is_displaced(tmp_path):
 
 
 @pytest.mark.long
-def test_the_user_gets_the_command_if_the_undo_fails(own_daemon, client, caplog):
+def test_the_user_gets_the_command_if_the_undo_fails(own_daemon, client, caplog, shell):  # noqa: F811
+    shell.add_namesake("net")
     first = attempt(client, 1)[0]
     before = state_of(client, "net")
     with load(job(client), first):
@@ -243,10 +245,9 @@ def test_the_user_gets_the_command_if_the_undo_fails(own_daemon, client, caplog)
         note.chmod(0)
         if os.getuid() == 0:
             os.chown(note, 1, -1)  # the daemon enters no other user's directory
-    assert f"emactl rollback net --run {before['run']['id']}" in said(caplog)
     os.chown(note, os.getuid(), -1)
     note.chmod(0o700)
-    client.rollback("net", run=before["run"]["id"])
+    shell.follow(said(caplog).rpartition("could not put it back")[2], "rollback")
     assert state_of(client, "net")["best"] == before["best"]
 
 

@@ -3,13 +3,13 @@
 import itertools
 import logging
 import re
-import shlex
 import signal
 import subprocess
 import warnings
 
 import emad
 import pytest
+from advice import shell  # noqa: F401
 from conftest import WAIT_SECONDS, on_terminal
 from test_shared_state import until
 from tight_disk import NAME, VERSION, Disk, weights
@@ -300,7 +300,7 @@ def mebibytes(pattern, text):
 
 
 @pytest.mark.parametrize("kind", ["trainer", "class", "posthoc"])
-def test_a_sizeable_run_says_what_it_takes_in_two_lines(disk, said, emactl, kind):
+def test_a_sizeable_run_says_what_it_takes_in_two_lines(disk, said, shell, kind):  # noqa: F811
     disk.start()
     with disk.trainer("earlier") as trainer:
         trainer.push(1, weights(1))
@@ -324,8 +324,8 @@ def test_a_sizeable_run_says_what_it_takes_in_two_lines(disk, said, emactl, kind
     assert "Earlier runs take 356" in start
     on_disk = sum(path.stat().st_size for path in disk.state.glob("*/my*/**/*") if path.is_file())
     assert mebibytes("has left SIZE", end) == pytest.approx(on_disk / 2**20, abs=0.1)
-    command = shlex.split(re.search("`emactl (.*)`", end)[1])
-    subprocess.run([emactl, "--socket", disk.process.url, *command], check=True)
+    shell.add_namesake("my net")
+    shell.follow(end)
     assert [row["model"] for row in disk.client.list()["models"]] == ["earlier"]
 
 

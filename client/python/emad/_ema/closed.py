@@ -70,7 +70,7 @@ class LastVersion(NamedTuple):
         raise error_from(
             NoVersionError.code,
             NoVersionError.name,
-            f"{text}. The run was removed or changed after close(); `emactl history` lists what is still stored",
+            f"{text}. The run was removed or changed after close(); Client.history() lists what is still stored",
         )
 
     def _shown(self, client: Client) -> dict[str, Any]:

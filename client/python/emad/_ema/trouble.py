@@ -46,7 +46,7 @@ class Trouble:
 
     def check_stall(self) -> None:
         if self.is_stalled:
-            raise BusyError("the daemon has not answered since a request timed out: check it with `emactl doctor`")
+            raise BusyError("the daemon has not answered since a request timed out: check that it is running")
 
     def on_failure(self, client: Client, error: Exception) -> None:
         if _has_waited(client, error) and not self.is_stalled:

@@ -156,9 +156,7 @@ def _former(url: str, timeout: float | None) -> Client:
         return Client(url, timeout)
     except AwayError as error:
         host = urlsplit(url).hostname or "its host"
-        text = (
-            f"{error}. Unless that daemon is a system service, run `emactl start` on {host} to restart it with its EMAs"
-        )
+        text = f"{error}. Start that daemon again on {host}, with the earlier job's settings and state directory"
         raise error_from(error.code, error.name, text, error.reason) from None
 
 

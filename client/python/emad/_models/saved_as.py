@@ -60,7 +60,7 @@ def saved_as(module: torch.nn.Module, shapes: Mapping[str, Sequence[int]]) -> di
         except Exception as error:  # noqa: BLE001
             # A conversion may fail on meta tensors, and that must not stop training.
             _log.info(
-                "'emactl export --like' may be unable to write some tensors of %s, because emad could not work out "
+                "exports with --like may be unable to write some tensors of %s, because emad could not work out "
                 "how save_pretrained() renames or fuses them: %s",
                 type(model).__name__,
                 error,
@@ -117,7 +117,7 @@ def _reverting(model: Any) -> Any:
     except (ImportError, AttributeError):
         if int(version.partition(".")[0]) >= 5:
             warn(
-                f"with transformers {version}, 'emactl export --like' cannot write tensors that save_pretrained() "
+                f"with transformers {version}, exports with --like cannot write tensors that save_pretrained() "
                 "renames or fuses. Training is not affected. If such an export lacks tensors, load the EMA into the "
                 "model and call save_pretrained()",
                 ModelWarning,

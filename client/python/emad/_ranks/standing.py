@@ -41,7 +41,7 @@ def warn_differences(model: str, parts: Sequence[Standing]) -> None:
         if part.step < latest:
             warn(
                 f"'{model}': {part.node} has averaged step {part.step}, and others step {latest}, so this node's "
-                "shard of the EMA lags behind. Check that node's daemon with `emactl doctor`"
+                "shard of the EMA lags behind. Check that node's daemon and its log"
             )
         if part.refusal:
             warn(f"'{model}' at {part.node}: {part.refusal}")

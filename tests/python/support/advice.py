@@ -71,6 +71,7 @@ class Shell:
             capture_output=True,
             text=True,
             timeout=WAIT_SECONDS,
+            check=False,
         )
 
     def check(self, line: str, **variables: str) -> subprocess.CompletedProcess[str]:

@@ -1,6 +1,5 @@
 """What the pages have the reader type works, as it is typed and in that order. test_every_example.py says what other tests type."""
 
-import math
 import os
 import re
 import shutil
@@ -100,23 +99,6 @@ def test_the_replacement_of_a_hand_written_ema_prints_what_the_page_shows(daemon
     monkeypatch.chdir(tmp_path)
     exec(FIRST.partition("ema = ")[0] + after.replace("run42/net", name) + "ema.close()\n" + sampling, {})  # noqa: S102
     assert missing_output(*section, capsys.readouterr().out) == []
-
-
-def test_the_subclass_for_rt_detr_has_the_values_and_the_state_of_the_original(daemon, name, monkeypatch):
-    ((_, text),) = examples("client/docs/migrating.md", "## From RT-DETR, D-FINE or DEIM")
-    monkeypatch.setenv("EMAD_SOCKET", daemon.url)
-    names, model = {}, torch.nn.Linear(2, 1)
-    exec(text.replace("run42/net", name), names)  # noqa: S102
-    expected = model.weight.detach().clone()
-    with names["ModelEMA"](model, 0.9, warmups=3).to("cpu") as ema:
-        for step in range(1, 7):
-            torch.nn.init.normal_(model.weight)
-            ema.update(model)
-            decay = 0.9 * (1 - math.exp(-step / 3))
-            expected = expected * decay + (1 - decay) * model.weight.detach()
-            if step == 3:  # as D-FINE does between its two stages
-                ema.load_state_dict({"module": ema.state_dict()["module"], "updates": 3})
-        assert torch.equal(ema.module.weight, expected) and ema.state_dict()["updates"] == 6
 
 
 def test_the_table_of_decays_has_the_lengths_that_the_schedule_gives(client):

@@ -17,8 +17,8 @@ def ema_pytorch_class():
     return library("ema_pytorch").EMA
 
 
-def timm_class():
-    """ModelEmaV3 out of the one file that it is in: the rest of timm wants torchvision."""
+def timm_class(name="ModelEmaV3"):
+    """An EMA class out of the one file that it is in: the rest of timm wants torchvision."""
     timm = importlib.util.find_spec("timm")
     if timm is None:
         pytest.skip("timm is not installed: tests/setup.sh gets it from PyPI")
@@ -26,7 +26,7 @@ def timm_class():
     spec = importlib.util.spec_from_file_location("timm_model_ema", path)
     module = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
-    return module.ModelEmaV3
+    return getattr(module, name)
 
 
 def diffusers_class():

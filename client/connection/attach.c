@@ -26,15 +26,15 @@ static int attach_errno(const char *path, int error, struct reason *reason)
 	case EACCES:
 	case EPERM:
 		return reason_set(reason, -EACCES,
-		                  "you (uid %u) may not connect to %s: join the socket's group ('emactl doctor' "
-				  "shows how), or set EMAD_SOCKET to a daemon of your own",
+		                  "you (uid %u) may not connect to %s: ask an administrator to add you to the socket's "
+		                  "group, or set EMAD_SOCKET to a daemon of your own",
 		                  (unsigned)geteuid(), path);
 	case ENOENT:
 	case ECONNREFUSED:
 	case ENOTSOCK:
 	case EPROTOTYPE:
 		return reason_set(reason, STATUS_EAWAY,
-		                  "no daemon answers at %s (%s): start one with 'systemctl start emad', or set EMAD_SOCKET",
+		                  "no daemon answers at %s (%s): start it, or set EMAD_SOCKET to another one",
 		                  path, strerrordesc_np(error));
 	}
 	return reason_set(reason, -error, "%s: %s", path, strerrordesc_np(error));
@@ -68,7 +68,8 @@ int attach_open(const char *path, int64_t deadline_ms, int *ret_connection, stru
 		if (wait_left_ms(deadline_ms) == 0) {
 			close(fd);
 			return reason_set(reason, STATUS_ETIMEOUT,
-			                  "%s: too many connections are waiting for the daemon: run 'emactl doctor'",
+			                  "%s: too many connections are waiting for the daemon: try again, or see its "
+			                  "log",
 			                  path);
 		}
 		poll(NULL, 0, CONNECT_RETRY_MS);
@@ -89,11 +90,11 @@ static int attach_poll(int connection, short events, int64_t deadline_ms, struct
 			return 0;
 		if (count < 0 && errno != EINTR)
 			return reason_set(reason, -errno,
-					  "cannot wait for the daemon's answer: %s. Try again, or run 'emactl doctor'",
+					  "cannot wait for the daemon's answer: %s. Try again, or see the daemon's log",
 					  strerrordesc_np(errno));
 		if (wait_left_ms(deadline_ms) == 0)
 			return reason_set(reason, STATUS_ETIMEOUT,
-			                  "the daemon did not answer in time: try again, or run 'emactl doctor'");
+			                  "the daemon did not answer in time: try again, or see the daemon's log");
 	}
 }
 
@@ -123,7 +124,7 @@ static int attach_send(int connection, const uint8_t *message, size_t message_by
 			return attach_gone(errno, reason);
 		}
 		return reason_set(reason, -errno,
-				  "cannot send %zu bytes to the daemon: %s. Try again, or run 'emactl doctor'",
+				  "cannot send %zu bytes to the daemon: %s. Try again, or see the daemon's log",
 				  message_bytes, strerrordesc_np(errno));
 	}
 	return 0;
@@ -176,7 +177,7 @@ static int attach_receive(int connection, int64_t deadline_ms, struct attach_ans
 			return attach_gone(errno, reason);
 		if (errno != EINTR && errno != EAGAIN)
 			return reason_set(reason, -errno,
-					  "cannot read from the daemon: %s. Try again, or run 'emactl doctor'",
+					  "cannot read from the daemon: %s. Try again, or see the daemon's log",
 					  strerrordesc_np(errno));
 	}
 	fd = attach_take_fd(&header);
@@ -191,8 +192,7 @@ static int attach_receive(int connection, int64_t deadline_ms, struct attach_ans
 			                  "memory: raise the limit of open files (ulimit -n), or close the EMA "
 			                  "versions that you opened with view()");
 		return reason_set(reason, STATUS_EPROTOCOL,
-		                  "the daemon's answer is longer than %d bytes. Check the installation with 'emactl "
-		                  "doctor'",
+		                  "the daemon's answer is longer than %d bytes. Check that libemad matches the daemon",
 		                  ATTACH_REPLY_BYTES_MAX);
 	}
 	answer->count = (size_t)count;

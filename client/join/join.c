@@ -264,7 +264,7 @@ static int tensor_begin(struct planner *planner, const struct piece *first, cons
 	if (overflows || bytes > INT64_MAX / 2 - join->data_bytes)
 		return reason_set(reason, STATUS_ELIMIT,
 				  "the model is too large: its size in bytes overflows at tensor '%.*s'. A shard's "
-				  "file may be damaged: check it with 'emactl verify'",
+				  "file may be damaged: check it with emactl's verify command",
 				  sentence_name_bytes(entry->name), entry->name);
 	name = strndup(entry->name, first->name_bytes);
 	if (!name)

@@ -42,14 +42,14 @@ static int stage_map_check(struct stage_map *map, const struct manifest *manifes
 	if (header->stage_bytes != manifest->stage_bytes)
 		return reason_set(reason, STATUS_ECORRUPT,
 		                  "cannot send weights: the daemon's buffer has %" PRIu64 " bytes, but the tensors "
-		                  "need %" PRIu64 ". Check the installation with 'emactl doctor'",
+		                  "need %" PRIu64 ". Check that libemad matches the daemon",
 		                  header->stage_bytes,
 		                  manifest->stage_bytes);
 	if (map->stage_count < 1 || map->stage_count > STAGE_COUNT_MAX || map->stage_stride < manifest->stage_bytes ||
 	    map->stage_stride % LAYOUT_PAGE_BYTES || map->stage_stride > room / map->stage_count)
 		return reason_set(reason, STATUS_ECORRUPT,
 		                  "cannot send weights: %u buffers of %" PRIu64 " bytes do not fit into the daemon's "
-		                  "shared memory of %" PRIu64 " bytes. Check the installation with 'emactl doctor'",
+		                  "shared memory of %" PRIu64 " bytes. Check that libemad matches the daemon",
 		                  map->stage_count, map->stage_stride, map->segment_bytes);
 	return 0;
 }
@@ -97,8 +97,8 @@ int stage_map_init(struct stage_map *map, int fd, const struct manifest *manifes
 
 	if (fstat(fd, &facts) < 0)
 		return reason_set(reason, -errno,
-		                  "cannot access the shared memory for sending weights to the daemon: %s. Run "
-		                  "'emactl doctor'", strerrordesc_np(errno));
+		                  "cannot access the shared memory for sending weights to the daemon: %s",
+		                  strerrordesc_np(errno));
 	if (facts.st_size < (off_t)LAYOUT_PAGE_BYTES)
 		return reason_set(reason, STATUS_ECORRUPT,
 		                  "the shared memory for sending weights is truncated: it has only %lld bytes. "

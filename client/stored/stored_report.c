@@ -104,8 +104,8 @@ int stored_report(const char *directory, const char *model, char **ret_json, str
 
 	if (code == 0 && !run.nodes->head)
 		code = reason_set(reason, STATUS_ENOVERSION,
-				  "%s has no checkpoint of '%s' yet: wait for the daemon to write one, or run "
-				  "'emactl checkpoint'",
+				  "%s has no checkpoint of '%s' yet: wait for its daemon to write one, or request one "
+				  "from that daemon",
 				  input_file_name(directory), model);
 	if (code == 0)
 		code = report_make(&run, ret_json);

@@ -364,8 +364,8 @@ static int run_search(struct stored_run *run, const struct stored_request *reque
 		return -ENOMEM;
 	if (!run->nodes->head) {
 		code = reason_set(reason, STATUS_ENOVERSION,
-				  "%s has no checkpoint of '%s' yet: wait for the daemon to write one, or run "
-				  "'emactl checkpoint'",
+				  "%s has no checkpoint of '%s' yet: wait for its daemon to write one, or request one "
+				  "from that daemon",
 				  input_file_name(run->directory), run->model);
 	} else if (!request->step) {
 		code = newest_search(&search, warnings, reason);

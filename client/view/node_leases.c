@@ -190,8 +190,8 @@ static int steps_agree(struct agreement *agreement, int64_t deadline_ms, struct 
 		if (code == 0 && wait_left_ms(deadline_ms) == 0)
 			code = reason_set(reason, STATUS_ETIMEOUT,
 					  "the daemons have no step in common: %s is at step %" PRIu64 ", and %s at "
-					  "step %" PRIu64 ". Try again, or read a saved step with 'emactl export "
-					  "--from DIR', where DIR holds all nodes' state directories",
+					  "step %" PRIu64 ". Try again, or read a saved step from a directory (--from "
+					  "DIR, or dir://DIR) that holds all nodes' state directories",
 					  behind, spread.low, ahead, spread.high);
 		/*
 		 * Training may advance faster than these requests, so ask all daemons for a step that is still to come.
@@ -296,7 +296,7 @@ static int leases_take(struct node_leases *leases, struct agreement *agreement, 
 	}
 	if (code == 0 && count == 0)
 		code = reason_set(reason, STATUS_ENOMODEL,
-				  "none of the daemons has '%.*s': check the name with 'emactl list'",
+				  "none of the daemons has '%.*s': check the name and the addresses",
 				  (int)agreement->request.model.count, agreement->request.model.bytes);
 	if (code == 0)
 		code = shards_select(shards, count, chosen, &chosen_count, reason);

@@ -46,8 +46,8 @@ static int lease_answer(const struct reply *reply, struct reading *reading, stru
 	    reply->region_bytes > INT64_MAX || reply->header_bytes < SAFETENSORS_SIZE_BYTES ||
 	    reply->header_bytes > reply->region_bytes)
 		return reason_set(reason, STATUS_EPROTOCOL,
-		                  "invalid reply from the daemon: it lacks version, step, updates or bytes. Check "
-		                  "the installation with 'emactl doctor'");
+		                  "invalid reply from the daemon: it lacks version, step, updates or bytes. Check that "
+		                  "libemad matches the daemon");
 	reading->facts = (struct emad_view_info){
 		.version = reply->version,
 		.step = reply->step,
@@ -135,7 +135,7 @@ static int part_ask(const struct reading *reading, const struct part *part, int6
 	if (code == 0 && answer.body_bytes != part->wire_bytes)
 		code = reason_set(reason, STATUS_EPROTOCOL,
 		                  "invalid reply from the daemon: it sent %zu bytes of the EMA instead of "
-		                  "%" PRIu64 ". Check the installation with 'emactl doctor'",
+		                  "%" PRIu64 ". Check that libemad matches the daemon",
 		                  answer.body_bytes, part->wire_bytes);
 	if (code) {
 		client_answer_finish(&answer);
@@ -326,7 +326,7 @@ static int header_parse(const struct reading *reading, const uint8_t *used, stru
 	if (bytes < reading->header_bytes)
 		return reason_set(reason, STATUS_EPROTOCOL,
 		                  "invalid reply from the daemon: it announced a header of %" PRIu64 " bytes, but "
-		                  "sent %" PRIu64 ". Check the installation with 'emactl doctor'",
+		                  "sent %" PRIu64 ". Check that libemad matches the daemon",
 		                  reading->header_bytes, bytes);
 	header = malloc(bytes);
 	if (!header)

@@ -17,7 +17,7 @@ groups:
           severity: critical
         annotations:
           summary: "emad at {{ $labels.instance }} does not answer"
-          description: "Trainers go on without it, but nothing is averaged. `systemctl status emad` and the journal say why."
+          description: "Trainers go on without it, but nothing is averaged. The daemon's log says why; a service logs to the journal."
 
       - alert: EmadRecoveringLong
         expr: emad_recovering == 1
@@ -35,7 +35,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.model }} has pushes to average, and no new version"
-          description: "A rank may have left a step out, or the disk or readers hold all slots: `emactl show {{ $labels.model }}`."
+          description: "A rank may have left a step out, or the disk or readers hold all slots. emactl's show command says which."
 
       - alert: EmadSnapshotsRefused
         expr: increase(emad_model_refused_total[10m]) > 5
@@ -69,7 +69,7 @@ groups:
           severity: critical
         annotations:
           summary: "checkpoints of {{ $labels.model }} cannot be written"
-          description: "{{ $value }} failures in a row. `emactl show {{ $labels.model }}` names the error; is the disk full?"
+          description: "{{ $value }} failures in a row. The daemon's log names the error; is the disk full?"
 
       - alert: EmadCheckpointOld
         expr: time() - emad_model_checkpoint_timestamp_seconds > 3600 and changes(emad_model_version[1h]) > 0
@@ -95,7 +95,7 @@ groups:
           severity: warning
         annotations:
           summary: "models fill {{ $value | humanizePercentage }} of what emad at {{ $labels.instance }} may take"
-          description: "New models will be refused: `emactl remove` what is done, or raise memory-max=."
+          description: "New models may be refused. Finished runs that are on disk leave memory by themselves; if jobs hold it, raise memory-max= and reload the daemon."
 
       - alert: EmadDiskNearlyFull
         expr: emad_disk_free_bytes / emad_disk_size_bytes < 0.1
@@ -104,7 +104,7 @@ groups:
           severity: warning
         annotations:
           summary: "only {{ $value | humanizePercentage }} of the disk of emad at {{ $labels.instance }} is free"
-          description: "Checkpoints will be skipped. `emactl status` shows who has most: `emactl remove` runs, or set disk-max-per-user=."
+          description: "Checkpoints will be skipped. emactl's status command shows who has most. Have them delete runs that they no longer need, or set disk-max-per-user= and reload the daemon."
 
       - alert: EmadUpdatesLost
         expr: increase(emad_model_lost_total[15m]) > 0

@@ -18,7 +18,7 @@ tests:
           - exp_labels: {severity: critical, job: emad, instance: a}
             exp_annotations:
               summary: "emad at a does not answer"
-              description: "Trainers go on without it, but nothing is averaged. `systemctl status emad` and the journal say why."
+              description: "Trainers go on without it, but nothing is averaged. The daemon's log says why; a service logs to the journal."
 
   # A model that goes on is not stuck, however far behind it is.
   - interval: 1m
@@ -42,7 +42,7 @@ tests:
           - exp_labels: {severity: critical, model: stuck}
             exp_annotations:
               summary: "stuck has pushes to average, and no new version"
-              description: "A rank may have left a step out, or the disk or readers hold all slots: `emactl show stuck`."
+              description: "A rank may have left a step out, or the disk or readers hold all slots. emactl's show command says which."
 
   - interval: 1m
     input_series:
@@ -81,7 +81,7 @@ tests:
           - exp_labels: {severity: critical, model: m}
             exp_annotations:
               summary: "checkpoints of m cannot be written"
-              description: "3 failures in a row. `emactl show m` names the error; is the disk full?"
+              description: "3 failures in a row. The daemon's log names the error; is the disk full?"
 
   # A disk that is full only while one file is written is not worth an alert, and neither is an old loss.
   - interval: 1m
@@ -107,7 +107,7 @@ tests:
           - exp_labels: {severity: warning, instance: filling}
             exp_annotations:
               summary: "only 5% of the disk of emad at filling is free"
-              description: "Checkpoints will be skipped. `emactl status` shows who has most: `emactl remove` runs, or set disk-max-per-user=."
+              description: "Checkpoints will be skipped. emactl's status command shows who has most. Have them delete runs that they no longer need, or set disk-max-per-user= and reload the daemon."
       - eval_time: 15m
         alertname: EmadUpdatesLost
       - eval_time: 25m
@@ -159,7 +159,7 @@ tests:
           - exp_labels: {severity: warning, instance: a}
             exp_annotations:
               summary: "models fill 95% of what emad at a may take"
-              description: "New models will be refused: `emactl remove` what is done, or raise memory-max=."
+              description: "New models may be refused. Finished runs that are on disk leave memory by themselves; if jobs hold it, raise memory-max= and reload the daemon."
       - eval_time: 60m
         alertname: EmadDriftJumped
       - eval_time: 78m

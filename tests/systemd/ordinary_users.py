@@ -167,7 +167,7 @@ def the_list_says_how_to_reach_earlier_runs(host):
     assert not logged(python(host, "bob", PUSH, "bob/net"))
     listed = by(host, "bob", "emactl checkpoint; emactl list")
     assert "bob/net" in listed.stdout and "earlier" not in listed.stdout
-    assert "earlier" in by(host, "bob", re.search("'(.*emactl list)'", listed.stderr)[1]).stdout
+    assert "earlier" in by(host, "bob", re.search("'(.*emactl list.*)'", listed.stderr)[1]).stdout
     assert not by(host, "alice", "emactl list").stderr
 
 

@@ -7,6 +7,7 @@
 #include "client/emactl/requests/ask.h"
 #include "client/emactl/requests/http_forward.h"
 #include "client/emactl/requests/user_daemons.h"
+#include "client/emactl/terminal/suggestion.h"
 
 #include <fcntl.h>
 #include <spawn.h>
@@ -131,9 +132,10 @@ static int page_run(struct emactl *emactl)
 		return path_show(emactl, place);
 	if (!place[0])
 		return output_error(emactl, EMAD_EAWAY,
-		                    "the daemon's web page is off, but 'emactl top' works without it. To turn it on, the daemon's "
-		                    "administrator sets http-listen=127.0.0.1:9464 under [http] in its configuration, "
-		                    "/etc/emad/emad.conf for the service, and restarts it");
+		                    "the daemon's web page is off, but %s works without it. To turn it on, the "
+		                    "daemon's administrator sets http-listen=127.0.0.1:9464 under [http] in its "
+		                    "configuration, /etc/emad/emad.conf for the service, and restarts it",
+		                    emactl_command(emactl, "top", NULL, NULL).quoted);
 	address_show(emactl, place);
 	return 0;
 }

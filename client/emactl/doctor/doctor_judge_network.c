@@ -1,5 +1,5 @@
 /*
- * Makes findings about [http] and [network]. Pure; see doctor.h.
+ * Makes findings about [http] and [network]. See doctor.h.
  */
 #include "client/emactl/doctor/doctor.h"
 
@@ -16,7 +16,7 @@ static const int64_t END_SOON_S = 30 * 86400;
 
 /* Judges a file with a secret by the daemon's own rules, before the daemon refuses it at its next start. */
 static void judge_secret(const struct doctor_file *file, const char *name, const char *key, const char *remedy,
-                         const char *user, struct doctor_findings *findings)
+                         const struct doctor_facts *facts, struct doctor_findings *findings)
 {
 	struct doctor_finding *finding;
 
@@ -28,15 +28,18 @@ static void judge_secret(const struct doctor_file *file, const char *name, const
 	} else if (file->error == EACCES) {
 		finding = doctor_find(findings, name, DOCTOR_WARN, "not checked, because %s=%s is not accessible to "
 		                      "user %s", key,
-		                      file->path, user);
-		doctor_fix(finding, "sudo emactl doctor");
+		                      file->path, facts->user);
+		doctor_fix(finding, "sudo %s", doctor_command(facts, "doctor", true).text);
 	} else if (file->error) {
 		finding = doctor_find(findings, name, DOCTOR_FAIL, "%s=%s: %s", key, file->path, strerrordesc_np(file->error));
-		doctor_fix(finding, remedy, file->path);
+		/* Only the service runs in the group emad. */
+		doctor_fix(finding, facts->is_own || facts->is_other
+		                    ? "create %s, readable only by the daemon's user" : remedy,
+		           shell_word(file->path).text);
 	} else if (file->mode & OTHERS_MAY_READ) {
 		finding = doctor_find(findings, name, DOCTOR_FAIL,
 		                      "everybody on this host may read %s (mode %04" PRIo32 "; %s=)", file->path, file->mode, key);
-		doctor_fix(finding, "sudo chmod o= %s", shell_word(file->path).text);
+		doctor_fix(finding, "%schmod o= %s", file->is_mine ? "" : "sudo ", shell_word(file->path).text);
 	} else {
 		doctor_find(findings, name, DOCTOR_OK, "%s (mode %04" PRIo32 ")", file->path, file->mode);
 	}
@@ -54,7 +57,7 @@ static bool is_there(const struct doctor_facts *facts, const struct doctor_place
 		finding = doctor_find(findings, name, DOCTOR_FAIL,
 		                      "the daemon does not answer at %s: %s (restart it after changing addresses)",
 		                      place->name, strerrordesc_np(place->error));
-		doctor_fix(finding, "%s", doctor_restart(facts));
+		doctor_fix(finding, "%s", doctor_restart(facts).text);
 	} else if (place->error == EADDRINUSE) {
 		finding = doctor_find(findings, name, DOCTOR_FAIL,
 		                      "port %s of %s is taken by another program, so the daemon cannot start", place->port,
@@ -88,9 +91,9 @@ static void judge_place(const struct doctor_facts *facts, const struct doctor_pl
 		                      "%s is open to other hosts, and there is no token: everybody who reaches it may "
 		                      "read every "
 		                      "EMA", place->name);
-		doctor_fix(finding, "openssl rand -hex 32 | sudo install -m 640 -g emad /dev/stdin /etc/emad/http.token   "
-		           "# then set http-token-file=/etc/emad/http.token under [http] in %s, and restart",
-		           doctor_settings(facts));
+		doctor_fix(finding, "put a long random token into a file that only the daemon can read, set "
+		           "http-token-file= under [http] in %s to it, then: %s",
+		           doctor_settings(facts), doctor_restart(facts).text);
 	} else if (place->is_http) {
 		finding = doctor_find(findings, name, DOCTOR_WARN,
 		                      "%s is open to other hosts: the token and the EMAs travel unencrypted",
@@ -98,21 +101,22 @@ static void judge_place(const struct doctor_facts *facts, const struct doctor_pl
 		doctor_fix(finding,
 		           "set http-listen=127.0.0.1:%s under [http] in %s, put an HTTPS proxy in front of it, then: "
 		           "%s",
-		           place->port, doctor_settings(facts), doctor_restart(facts));
+		           place->port, doctor_settings(facts), doctor_restart(facts).text);
 	} else if (!place->is_tls) {
 		finding = doctor_find(findings, name, DOCTOR_WARN, "%s is not encrypted: tokens and weights can be read in transit",
 		                      place->name);
 		doctor_fix(finding, "set listen=tls+tcp:... with tls-certificate= and tls-key= under [network] in %s, then: %s",
-		           doctor_settings(facts), doctor_restart(facts));
+		           doctor_settings(facts), doctor_restart(facts).text);
 	} else {
 		doctor_find(findings, name, DOCTOR_OK, "%s, encrypted, for other hosts", place->name);
 	}
 }
 
-static void renew(struct doctor_finding *finding, const char *path)
+static void renew(struct doctor_finding *finding, const struct doctor_facts *facts)
 {
-	doctor_fix(finding, "openssl x509 -req -in daemon.csr -CA ca.crt -CAkey ca.key -CAcreateserial -days 365 -out %s "
-	           "&& sudo systemctl reload emad", path);
+	doctor_fix(finding, "openssl x509 -req -in daemon.csr -CA ca.crt -CAkey ca.key -CAcreateserial -days 365 "
+	           "-out %s   # then: %s", shell_word(facts->certificate.path).text,
+	           facts->is_own || facts->is_other ? doctor_restart(facts).text : "sudo systemctl reload emad");
 }
 
 static void judge_certificate(const struct doctor_facts *facts, struct doctor_findings *findings)
@@ -126,21 +130,21 @@ static void judge_certificate(const struct doctor_facts *facts, struct doctor_fi
 	if (facts->certificate.error && facts->certificate.error != EACCES) {
 		finding = doctor_find(findings, "certificate", DOCTOR_FAIL, "tls-certificate=%s: %s", path,
 		                      strerrordesc_np(facts->certificate.error));
-		renew(finding, path);
+		renew(finding, facts);
 	} else if (facts->certificate_end_s == 0) {
 		finding = doctor_find(findings, "certificate", DOCTOR_WARN,
 				      "the expiry date of %s cannot be read by user %s",
 				      path, facts->user);
-		doctor_fix(finding, "sudo openssl x509 -noout -enddate -in %s", path);
+		doctor_fix(finding, "sudo openssl x509 -noout -enddate -in %s", shell_word(path).text);
 	} else if (left_s <= 0) {
 		finding = doctor_find(findings, "certificate", DOCTOR_FAIL,
 		                      "%s expired %s ago: clients cannot connect with TLS", path,
 		                      format_duration_us((uint64_t)-left_s * 1000000).text);
-		renew(finding, path);
+		renew(finding, facts);
 	} else if (left_s < END_SOON_S) {
 		finding = doctor_find(findings, "certificate", DOCTOR_WARN, "%s expires in %s", path,
 		                      format_duration_us((uint64_t)left_s * 1000000).text);
-		renew(finding, path);
+		renew(finding, facts);
 	} else {
 		doctor_find(findings, "certificate", DOCTOR_OK, "%s is valid for another %" PRId64 " days", path, left_s / 86400);
 	}
@@ -148,16 +152,19 @@ static void judge_certificate(const struct doctor_facts *facts, struct doctor_fi
 
 void doctor_judge_network(const struct doctor_facts *facts, struct doctor_findings *findings)
 {
+	/* Without a file, emad checks this user's own settings if there are any. */
+	const char *file = facts->is_own ? "" : facts->is_other ? " FILE" : "=-/etc/emad/emad.conf";
+	const char *which = facts->is_other ? " of that daemon's FILE" : "";
 	struct doctor_finding *finding;
 
 	if (facts->are_settings_wrong) {
 		finding = doctor_find(findings, "settings", DOCTOR_FAIL,
 		                      "the configuration has errors: the daemon would fail to start or reload");
-		doctor_fix(finding, "emad --check-config   # says what is wrong, with files and lines");
+		doctor_fix(finding, "emad --check-config%s   # lists the wrong lines%s", file, which);
 	}
 	if (facts->settings_doubt[0]) {
 		finding = doctor_find(findings, "settings", DOCTOR_WARN, "%s", facts->settings_doubt);
-		doctor_fix(finding, "emad --check-config   # lists all such lines");
+		doctor_fix(finding, "emad --check-config%s   # lists all such lines%s", file, which);
 	}
 	if (facts->token_owner[0])
 		doctor_find(findings, "token owners", DOCTOR_OK,
@@ -170,12 +177,12 @@ void doctor_judge_network(const struct doctor_facts *facts, struct doctor_findin
 	for (size_t i = 0; i < facts->place_count; i++)
 		judge_place(facts, &facts->places[i], findings);
 	judge_secret(&facts->http_token, "HTTP token", "http-token-file",
-	             "openssl rand -hex 32 | sudo install -m 640 -g emad /dev/stdin %s", facts->user, findings);
+	             "openssl rand -hex 32 | sudo install -m 640 -g emad /dev/stdin %s", facts, findings);
 	judge_secret(&facts->tokens, "tokens", "token-file",
-	             "echo trainer $(openssl rand -hex 32) push | sudo install -m 640 -g emad /dev/stdin %s", facts->user,
+	             "echo trainer $(openssl rand -hex 32) push | sudo install -m 640 -g emad /dev/stdin %s", facts,
 	             findings);
 	judge_secret(&facts->key, "TLS key", "tls-key",
 	             "sudo install -m 640 -g emad daemon.key %s   # daemon.key is your certificate's private key",
-	             facts->user, findings);
+	             facts, findings);
 	judge_certificate(facts, findings);
 }

@@ -161,6 +161,7 @@ static void file_look(struct doctor_file *file, const char *path)
 		return;
 	file->error = stat(path, &facts) == 0 ? 0 : errno;
 	file->mode = file->error ? 0 : facts.st_mode & 07777;
+	file->is_mine = !file->error && facts.st_uid == geteuid();
 }
 
 /* Finds when the certificate ends. openssl prints "notAfter=Nov 23 20:34:35 2026 GMT". */
@@ -312,7 +313,11 @@ void doctor_network_look(struct doctor_facts *facts)
 	facts->has_settings = settings && is_about_socket(facts, settings);
 	if (facts->has_settings) {
 		const char *doubt = json_string_value(json_array_get(json_object_get(answer, "doubts"), 0));
+		const json_t *files = json_object_get(answer, "files");
+		const char *last = json_string_value(json_array_get(files, json_array_size(files) - 1));
 
+		if (last)
+			snprintf(facts->settings_file, sizeof(facts->settings_file), "%s", last);
 		snprintf(facts->settings_doubt, sizeof(facts->settings_doubt), "%s", doubt ? doubt : "");
 		snprintf(facts->workers_origin, sizeof(facts->workers_origin), "%s", setting_member(settings, "workers", "origin"));
 		snprintf(facts->memory_origin, sizeof(facts->memory_origin), "%s", setting_member(settings, "memory-max", "origin"));

@@ -78,7 +78,7 @@ static void *reports_run(void *context)
 		/* A failure only gets a warning, because training and engines go on. */
 		if (code && !is_told && !version_wait_passes(code)) {
 			output_note(reports->emactl,
-				    "warning: publishing continues, but 'emactl show' will not list all inference "
+				    "warning: publishing continues, but the daemon will not list all inference "
 				    "engines: %s",
 				    reason.text);
 			is_told = true;

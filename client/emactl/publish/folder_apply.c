@@ -79,7 +79,7 @@ static int difference_check(const struct weights_folder *folder, uint64_t number
 	    !checksum_parse(fact(folder, "checksum_format"), &kind))
 		return reason_set(reason, STATUS_ECORRUPT,
 		                  "%s has an unsupported format (encoding '%.20s', compression '%.20s', checksums "
-		                  "'%.20s'). Publish the weights again with 'emactl publish'",
+		                  "'%.20s'). Publish the weights again with this release of emactl",
 		                  folder->path, fact(folder, "delta_encoding"), fact(folder, "compression_format"),
 		                  fact(folder, "checksum_format"));
 	if (strtoull(fact(folder, "version"), NULL, 10) != number || strtoull(fact(folder, "base_version"), NULL, 10) != number - 1)

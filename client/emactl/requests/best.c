@@ -5,7 +5,7 @@
 
 #include "client/emactl/requests/fields.h"
 #include "client/emactl/requests/ask.h"
-#include "proto/util/shell_word.h"
+#include "client/emactl/terminal/suggestion.h"
 
 #include <stdio.h>
 
@@ -35,13 +35,12 @@ int best_find(const struct emactl *emactl, struct emad_client *client, const cha
 		                      model, name, fallback);
 	} else if (json_is_object(best)) {
 		status = output_error(emactl, EMAD_ENOVERSION,
-				      "the version of '%s' with the best %s is not on disk, so --best cannot be used. "
-				      "'emactl history' lists the versions that remain",
+				      "the version of '%s' with the best %s is not on disk, so --best cannot be used",
 		                      model, name);
 	} else {
 		status = output_error(emactl, EMAD_ENOVERSION,
-		                      "'%s' has no best %s; 'emactl scores %s' lists the recorded scores",
-		                      model, name, shell_word(model).text);
+		                      "'%s' has no best %s; %s lists the recorded scores",
+		                      model, name, emactl_command(emactl, "scores", model, NULL).quoted);
 	}
 	json_decref(answer);
 	return status;

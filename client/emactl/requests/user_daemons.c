@@ -13,8 +13,8 @@
 #include "client/connection/state_directory.h"
 #include "client/connection/system_daemon.h"
 #include "client/connection/url.h"
+#include "client/emactl/terminal/suggestion.h"
 #include "proto/system/user_settings.h"
-#include "proto/util/shell_word.h"
 
 static int row_add(void *rows, const struct neighbour *neighbour)
 {
@@ -83,10 +83,8 @@ void user_daemons_former_note(const struct emactl *emactl)
 	char former[PATH_MAX];
 
 	if (user_daemons_former_find(emactl, former))
-		output_note(emactl,
-			    "older runs remain in the directory that emad used before: 'EMAD_STATE_DIR=%s emactl "
-			    "list' shows them",
-			    shell_word(former).text);
+		output_note(emactl, "older runs remain in the directory that emad used before: %s shows them",
+			    emactl_command(emactl, "list", NULL, &(struct suggestion){.state_dir = former}).quoted);
 }
 
 void user_daemons_choice_note(const struct emactl *emactl)
@@ -112,7 +110,7 @@ void user_daemons_unlisted_note(const struct emactl *emactl)
 	if (is_service && own_daemon_find(&own, NULL) == 0 && user_state_dir_has_runs(own.state_dir))
 		output_note(emactl,
 			    "Your own state directory, %s, has runs that the service does not list. To reach them, set "
-			    "EMAD_SOCKET for emactl or your script, as in 'EMAD_SOCKET=" OWN_DAEMON_URL
-			    " emactl list'.",
-			    own.state_dir);
+			    "EMAD_SOCKET=" OWN_DAEMON_URL " for emactl or your script; %s lists them.",
+			    own.state_dir,
+			    emactl_command(&(struct emactl){.url = OWN_DAEMON_URL}, "list", NULL, NULL).quoted);
 }

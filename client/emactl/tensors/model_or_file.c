@@ -168,8 +168,8 @@ int model_or_file_check_whole(const struct emactl *emactl, struct emad_view *vie
 		return 0;
 	return output_error(emactl, EMAD_EMANIFEST,
 	                    "this daemon has only a shard of '%s' (node %d of %d). To read the whole model, list all "
-	                    "nodes' daemons with --socket URL,URL. After the job has ended, use 'emactl export "
-	                    "--from DIR', where DIR holds all nodes' state directories%s",
+	                    "nodes' daemons with --socket URL,URL. After the job has ended, export it with --from DIR "
+	                    "in place of --socket, where DIR holds all nodes' state directories%s",
 	                    model, node, count,
 	                    strcmp(emactl->command->name, "publish") == 0 ? ""
 	                                                                  : ". To read only this shard, pass --part");

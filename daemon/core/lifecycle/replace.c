@@ -18,7 +18,6 @@
 #include "daemon/core/store/cleanup.h"
 #include "daemon/core/store/room.h"
 #include "daemon/core/store/save.h"
-#include "proto/util/shell_word.h"
 
 /* ---- a copy ------------------------------------------------------------------------------------------------------ */
 
@@ -32,7 +31,7 @@ static void copied(struct service *service, const struct instant *now, struct mo
 		model->scored.copied_version = job->save.name.version;
 		notice_add(&model->notice, NOTICE_ARCHIVED,
 		           "the EMA's settings or tensors have changed, so a copy of the old EMA (step %" PRIu64 ") "
-		           "is archived as run %016" PRIx64 " ('emactl history' lists it)",
+		           "is archived as run %016" PRIx64 "",
 		           job->save.name.step, job->save.run.id);
 		service_event(service, EVENT_NOTICE, model->name, 0, "%s: step %" PRIu64 " is archived as run %016" PRIx64, model->name,
 		              job->save.name.step, job->save.run.id);
@@ -114,19 +113,17 @@ int replace_flush(struct call *call, struct model *model)
 		rank_reclaim(&model->segments.records[r]);
 	if (lacks_room(code) && call->request->operation == OP_REGISTER)
 		reason_set(&call->reason, code,
-			   "nothing is averaged, because the previous run of '%s' must be saved first. Free disk space "
-			   "('emactl remove' deletes runs), or choose another name. Cause: %s",
+			   "cannot start a new run of '%s' before the previous one is on disk: %s",
 			   model->name, model->checkpoint.error.text);
 	return code;
 }
 
-static void archived_describe(struct notice *notice, const char *name, uint64_t step, uint64_t id)
+static void archived_describe(struct notice *notice, uint64_t step, uint64_t id)
 {
 	notice_add(notice, NOTICE_ARCHIVED,
 	           "the previous run under this name (step %" PRIu64 ") is archived as run %016" PRIx64
-	           ", and 'emactl rollback "
-	           "%s --run %016" PRIx64 "' restores it",
-	           step, id, shell_word(name).text, id);
+	           ", which emactl's rollback command can restore",
+	           step, id);
 }
 
 void replace_describe(const struct service *service, const char *name, struct notice *ret_notice)
@@ -144,9 +141,9 @@ void replace_describe(const struct service *service, const char *name, struct no
 		           "the previous run under this name (step %" PRIu64 ") was deleted, not archived: the daemon has no "
 		           "state directory", versions_newest(&model->versions)->step);
 	else if (model && model->checkpoint.owns)
-		archived_describe(ret_notice, name, model->checkpoint.step, model->facts.average_id);
+		archived_describe(ret_notice, model->checkpoint.step, model->facts.average_id);
 	else if (directory && directory->state == STORED_KNOWN && !directory->summary.is_blank)
-		archived_describe(ret_notice, name, directory->summary.step, directory->summary.run.id);
+		archived_describe(ret_notice, directory->summary.step, directory->summary.run.id);
 }
 
 /* ---- going back -------------------------------------------------------------------------------------------------- */

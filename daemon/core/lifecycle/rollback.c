@@ -139,8 +139,7 @@ static int fit(struct model *model, struct reason *reason)
 	if (code)
 		return reason_set(reason, STATUS_EMANIFEST,
 		                  "cannot roll back to step %" PRIu64 ", whose checkpoint has other tensors than the "
-		                  "current model (%.200s). To use that checkpoint, load its files as a new model "
-		                  "with 'emactl import'",
+		                  "current model (%.200s). To use that checkpoint, import its files as a new model",
 		                  generation->step, difference.text);
 	for (uint32_t p = 0; p < generation->profile_count; p++)
 		profiles[p] = generation->profiles[p].profile;

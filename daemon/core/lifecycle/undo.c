@@ -21,7 +21,6 @@
 #include "daemon/core/store/job.h"
 #include "daemon/core/store/snapshots.h"
 #include "proto/util/name.h"
-#include "proto/util/shell_word.h"
 
 struct undo_hold {
 	LIST_ENTRY(undo_hold) link;
@@ -127,16 +126,14 @@ static void applied_log(struct service *service, const struct store_job *job)
 	if (job->status != 0 && undo->noted_count > 0)
 		service_event(service, EVENT_ERROR, job->name, job->status,
 			      "%s: a job loaded a checkpoint, which archived the run, and exited without training. "
-			      "The run is still archived (%s). Restore the run with 'emactl rollback %s --run "
-			      "%016" PRIx64 "'",
-			      job->name, store_job_message(job), shell_word(job->name).text, undo->noted[0].id);
+			      "The run is still archived (%s). Restore run %016" PRIx64 " with emactl's rollback "
+			      "command",
+			      job->name, store_job_message(job), undo->noted[0].id);
 	else if (job->status != 0)
 		service_event(service, EVENT_ERROR, job->name, job->status,
 			      "%s: a job loaded a checkpoint, which archived the run, and exited without training. "
-			      "The run is still archived (%s). Find the run's ID with 'emactl history %s', then run "
-			      "'emactl rollback %s --run ID'",
-			      job->name, store_job_message(job), shell_word(job->name).text,
-			      shell_word(job->name).text);
+			      "The run is still archived (%s). Restore it with emactl's history and rollback commands",
+			      job->name, store_job_message(job));
 	else if (undo->noted_count > 0)
 		service_event(service, job->reason.text[0] ? EVENT_WARNING : EVENT_NOTICE, job->name, 0,
 			      "%s: the new job has %s before its first update, so the previous run %016" PRIx64 " is "

@@ -41,9 +41,9 @@ int average_undecided(uint64_t step, struct reason *reason)
 {
 	return reason_set(reason, STATUS_EEXISTS,
 	                  "this run cannot be saved: another run (step %" PRIu64 ") has appeared on disk under its "
-	                  "name (was a disk mounted late?). To resume the run on disk, discard the unsaved one with "
-	                  "'emactl remove MODEL', and restart training. To archive the run on disk and start anew, "
-	                  "restart with resume=never",
+	                  "name (was a disk mounted late?). To resume the run on disk, remove the unsaved one from "
+	                  "this daemon, and restart training. To archive the run on disk and start anew, restart with "
+	                  "resume=never",
 	                  step);
 }
 

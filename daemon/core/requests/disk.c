@@ -193,8 +193,8 @@ int rollback_handle(struct call *call)
 
 	if (call->request->present & REQUEST_HAS(aside) && call->request->aside)
 		return looks ? reason_set(&call->reason, STATUS_EARGUMENT,
-		                          "restoring an archived run cannot be combined with dry_run: use 'emactl "
-		                          "history' to list the archived runs")
+		                          "restoring an archived run cannot be combined with dry_run: the model's "
+		                          "history lists the archived runs")
 		             : runs_restore(call);
 	code = call_model(call, &model);
 	if (code)

@@ -10,7 +10,6 @@
 #include "daemon/core/model/average_id.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/state/call_state.h"
-#include "proto/util/shell_word.h"
 
 bool average_named(const struct call *call)
 {
@@ -99,8 +98,8 @@ int average_check(struct call *call, const struct model *model, bool *ret_gives_
 		return reason_set(&call->reason, STATUS_EFENCED,
 		                  "this trainer can no longer update the EMA: its run was archived during a "
 		                  "disconnection, and another run took the name '%s'. To get this job's run back, "
-		                  "use 'emactl rollback %s --run %016" PRIx64 "', then restart the job",
-		                  model->name, shell_word(model->name).text, call->request->average_id);
+		                  "restore run %016" PRIx64 " with emactl's rollback command, then restart the job",
+		                  model->name, call->request->average_id);
 	*ret_gives_way = true;
 	return 0;
 }

@@ -95,7 +95,7 @@ void plan_restore_run(struct store_plan *plan, uint64_t id, uint64_t *ret_step)
 			make_current(plan, &runs, run->directory);
 	} else {
 		plan->error = reason_set(&plan->reason, STATUS_ENOVERSION,
-					 "run %016" PRIx64 " of '%s' is not on disk any more: 'emactl history' "
+					 "run %016" PRIx64 " of '%s' is not on disk any more: the model's history "
 					 "lists the remaining runs",
 					 id, plan->job->name);
 	}

@@ -12,7 +12,7 @@
 #include "daemon/core/state/service_state.h"
 #include "daemon/core/store/job.h"
 
-#define OTHER_LAYOUT_HINT "use the emad version that wrote it, or load its files with 'emactl import'"
+#define OTHER_LAYOUT_HINT "use the emad version that wrote it, or import its files as a new model"
 
 static const struct generation_name NEWEST = {UINT64_MAX, UINT64_MAX};
 

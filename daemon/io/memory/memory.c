@@ -43,7 +43,7 @@ static void segment_keep(const struct memory_maker *maker, const struct memory *
 		           "checkpoint, because shared memory (%s) will not survive a restart: %s",
 		           name,
 		           code == -EXFULL ? "systemd can keep no more files. Raise FileDescriptorStoreMax= in "
-		                             "emad.service"
+		                             "the daemon's unit, and restart it"
 		                           : strerror(-code));
 }
 

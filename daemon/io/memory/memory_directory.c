@@ -41,7 +41,7 @@ static int owner_check(const struct memory_directory *directory, struct reason *
 	if (facts.st_mode & 022)
 		return reason_set(reason, -EPERM,
 		                  "the shared memory directory '%s' has the permissions %04o, but only its owner may "
-		                  "have write access: run 'chmod 0700 %.200s'",
+		                  "have write access: run 'chmod 0700 %s'",
 		                  directory->path, facts.st_mode & 07777, shell_word(directory->path).text);
 	return 0;
 }

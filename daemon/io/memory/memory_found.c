@@ -85,9 +85,8 @@ static int finding_add(struct finding *finding, const char *name, int fd, bool i
 	code = memory_segment_take(fd, segment, !is_file, &memory, &detail);
 	if (code == STATUS_ECORRUPT) {
 		say(maker,
-		    "a model may have lost its updates since its last checkpoint; 'emactl list' shows each model's "
-		    "step. Cause: shared memory segment %s, left by an earlier daemon%s%.200s, cannot be used and is "
-		    "removed: %s",
+		    "a model may have lost its updates since its last checkpoint, so check each model's step. Cause: "
+		    "shared memory segment %s, left by an earlier daemon%s%.200s, cannot be used and is removed: %s",
 		    name,
 		    is_file ? " in " : "", is_file ? maker->directory.path : "", detail.text);
 		memory_forget(maker, name);

@@ -83,8 +83,9 @@ static void job_run(void *context, struct work *work)
 	place.moved_bytes = &job->moved_bytes;
 	place.room = &job->room;
 	place.is_cancelled = &job->is_cancelled;
-	reason_set(&hint, 0, "; free some disk space in %.200s, or choose another directory with %s", place.state_dir,
-		   place.runtime_dir ? "EMAD_STATE_DIR when the daemon starts" : "the daemon's state-dir=");
+	reason_set(&hint, 0, "; free some disk space in %.200s, or choose another directory with %s when the daemon "
+			     "starts",
+		   place.state_dir, place.runtime_dir ? "EMAD_STATE_DIR" : "--state-dir or state-dir=");
 	place.space_hint = hint.text;
 	job->status = claim_job_needs_claim(job) ? files_claims_enter(&place, job, &guard) : 0;
 	if (job->status != 0 && job->kind == JOB_READ) {

@@ -61,8 +61,8 @@ static int reserve_refuse(const struct files_place *place, struct job_room *room
 	room->refusal = ROOM_RESERVED;
 	return reason_set(
 		reason, -ENOSPC,
-		"only %s are free, and %s are reserved for your own checkpoints (set keep-free=0 in emad.conf "
-		"if they are on another disk)%s",
+		"only %s are free, and %s are reserved for your own checkpoints (if they are on another disk, set "
+		"keep-free=0 in emad.conf and reload the daemon)%s",
 		quantity_size(room->free_bytes).text, quantity_size(room->reserve_bytes).text, place->space_hint);
 }
 
@@ -71,8 +71,8 @@ static int limit_refuse(struct job_room *room, struct reason *reason)
 	room->refusal = ROOM_OVER_LIMIT;
 	return reason_set(
 		reason, -ENOSPC,
-		"the run's owner has stored %s, and the limit is %s (disk-max-per-user); free some disk space "
-		"with 'emactl remove MODEL'",
+		"the run's owner has stored %s, and the limit is %s (disk-max-per-user); the owner can delete runs "
+		"that are no longer needed, or an administrator can raise the limit",
 		quantity_size(room->owner_bytes).text, quantity_size(room->owner_bytes_max).text);
 }
 

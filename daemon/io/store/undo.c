@@ -45,8 +45,8 @@ static int note_write(struct workspace *workspace, struct reason *reason)
 		if (!code &&
 		    (place->calls->renameat(fd, TEMPORARY, fd, NOTE) != 0 || files_synchronise(place, fd) != 0))
 			code = files_failed(place, reason,
-					    "if this job exits before its first update, you may need 'emactl "
-					    "rollback' to restore the previous run. Cause: cannot write",
+					    "if this job exits before its first update, you may have to restore the "
+					    "previous run with emactl's rollback command. Cause: cannot write",
 					    NOTE);
 		place->calls->close(fd);
 	}

@@ -52,9 +52,6 @@ def test_doctor_judges_addresses_tokens_and_certificates_of_a_running_daemon(ema
     assert checks["certificate"]["verdict"] == "warn" and "expires in" in checks["certificate"]["text"]
     assert str(certificate) in checks["certificate"]["fix"]
 
-    token.chmod(0o644)
-    assert doctor(emactl, process)["HTTP token"]["fix"] == f"sudo chmod o= {token}"
-    token.chmod(0o640)
     authority.sign("daemon", days=0)
     checks = doctor(emactl, process)
     assert checks["HTTP token"]["verdict"] == "ok" and checks["certificate"]["verdict"] == "fail"

@@ -248,7 +248,7 @@ def test_a_file_that_is_not_finite_is_refused_and_replaces_nothing(run, client, 
     safetensors_numpy.save_file({"v": np.ones(2, np.float32), "w": np.array([1, bad], np.float32)}, path)
     done = run("import", name, path, "--replace")
     assert done.returncode == DATA
-    assert "'w'" in done.stderr and said in done.stderr and "drop=NAME" in done.stderr
+    assert "'w'" in done.stderr and said in done.stderr and "drop=w" in done.stderr
     assert average(client, name) == 0.5
     assert run("import", name, path, "--replace", "--profile", "ema=yolo;drop=w").returncode == 0
     with client.view(name) as view:

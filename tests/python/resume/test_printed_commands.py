@@ -66,4 +66,7 @@ def test_the_report_of_a_trainer(own_daemon, run):
             with client.trainer("net", weights, resume="never") as trainer:
                 trainer.push(step, weights, wait=True)
                 reports.append(trainer.report)
-        assert restored_by(reports[1], run, client, own_daemon.url) == 9
+        # The daemon cannot know how the reader reaches it, so it names only the run.
+        archived = re.search(r"archived as run (\w+)", reports[1])[1]
+        assert run("rollback", "net", "--run", archived, url=own_daemon.url).returncode == 0
+        assert client.show("net")["step"] == 9

@@ -12,7 +12,7 @@ from pathlib import Path
 import emad
 import numpy as np
 import pytest
-from conftest import SWEEPS_WHOLE, WAIT_SECONDS, DaemonProcess
+from conftest import SWEEPS_WHOLE, WAIT_SECONDS, DaemonProcess, told
 from emad._base.abi import CTensor
 
 WEIGHTS = {"w": np.ones(4, np.float32)}
@@ -69,6 +69,19 @@ def test_a_close_that_waits_for_readers_names_them(process, caplog):
         closing.result()
         assert reader.show("read")["step"] == 4
     assert caplog.text.count("readers of old versions") == 1
+
+
+@pytest.mark.parametrize(("setting", "count"), [("slots=3", 3), ("", 16)])
+def test_more_memory_is_advised_only_if_it_allows_more_versions(process, setting, count):
+    process.configuration.write_text(process.configuration.read_text() + f"[limits]\n{setting}\nlease-min=1h\n")
+    process.start()
+    with emad.Client(process.url) as client, client.trainer("read", WEIGHTS) as trainer, ExitStack() as views:
+        for step in range(1, count + 1):
+            trainer.push(step, WEIGHTS, wait=True)
+            views.enter_context(client.view("read"))
+        trainer.push(count + 1, WEIGHTS)
+        said = told(lambda seconds: trainer.flush(timeout=seconds), "readers of old versions")
+        assert ("more memory" in str(said)) == (count < 16)
 
 
 # ---- open files ------------------------------------------------------------------------------------------------------

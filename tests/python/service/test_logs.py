@@ -80,9 +80,8 @@ def test_the_log_tells_the_story_of_a_run(own_daemon, emactl):
             (second, "started", "0"), (second, "finished", "2"),
         ]  # fmt: skip
         assert "deleted" not in own_daemon.log()
-        # The printed command works as it is, although the name has a space.
-        command = own_daemon.said(rf"archived as run {first}, and 'emactl (.*)' restores it")[1]
-        subprocess.run(f"{emactl} --socket {own_daemon.url} {command}", shell=True, check=True)
+        archived = own_daemon.said(r"previous run .* is archived as run (\w+)")[1]
+        subprocess.run([emactl, "--socket", own_daemon.url, "rollback", name, "--run", archived], check=True)
         own_daemon.logged(f"archiving run {second} to restore run {first}")
         with client.view(name) as view:
             view.score(accuracy=0.5)

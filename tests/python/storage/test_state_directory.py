@@ -423,7 +423,7 @@ def test_what_is_mounted_over_a_beginning_stays_and_can_be_gone_on_from(tmp_path
     request.param = Unmounted
     absence = made_of(request, tmp_path)
     process = DaemonProcess(tmp_path, f"[daemon]\nsegments-dir={tmp_path}/segments\n" if written else "")
-    undecided = "another run .step 3.*mounted late.*emactl remove"
+    undecided = "another run .step 3.*mounted late.*remove the unsaved one"
     archived = "constant:decay=0.5,snapshot=1"
     try:
         process.start(absence.path)

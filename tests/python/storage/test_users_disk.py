@@ -98,7 +98,7 @@ def test_a_sweep_stops_at_its_users_limit_and_loses_no_run(host, checkpoint):
     host.start(limits=disk_limit(3.5), checkpoint=checkpoint)
     said = [host.train(BOB, index) for index in range(4)]
     assert host.runs(BOB) == ["bob-0", "bob-1", "bob-2"] and not any(said[:3])
-    assert all(part in said[3] for part in ("disk-max-per-user", "1.0 MiB", "emactl remove"))
+    assert all(part in said[3] for part in ("disk-max-per-user", "1.0 MiB", "can delete runs"))
     assert not host.train(ALICE, "net") and host.runs(ALICE) == ["alice-net"]
     with host.client(BOB) as client:
         client.remove("bob-0")

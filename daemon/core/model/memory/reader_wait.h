@@ -24,6 +24,7 @@ struct reader_wait {
 	uint32_t reader_count;      /* for how many readers an update waits; 0: none waits */
 	uint64_t since_ms;          /* when that wait began */
 	uint64_t training_since_ms; /* since when a trainer waits too, and that is not counted yet; 0: none waits */
+	bool has_used_all_slots;    /* an update has waited although more memory could not have helped */
 };
 
 /* Follows the model's state after a change or a request. Returns true once for each job, when its warning is due. */

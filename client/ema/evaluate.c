@@ -9,7 +9,6 @@
 #include "client/ema/outage.h"
 #include "client/files/json_slice.h"
 #include "proto/util/lineage.h"
-#include "proto/util/shell_word.h"
 
 #include <errno.h>
 #include <inttypes.h>
@@ -214,9 +213,7 @@ int emad_view_open_best(struct emad_client *client, const char *model, const cha
 
 		emad_free(json);
 		if (!is_kept || strcmp(kept, tried) == 0)
-			return error_set(EMAD_ENOVERSION,
-					 "'%s' has no stored best version by '%s': see 'emactl scores %s'", model,
-					 metric, shell_word(model).text);
+			return error_set(EMAD_ENOVERSION, "'%s' has no stored best version by '%s'", model, metric);
 		code = emad_view_open(client, strcpy(tried, kept), profile, 0, timeout_ms, ret_view);
 		if (code != EMAD_ENOVERSION && code != EMAD_ENOMODEL)
 			break;

@@ -31,7 +31,7 @@ static void copied(struct service *service, const struct instant *now, struct mo
 		model->scored.copied_version = job->save.name.version;
 		notice_add(&model->notice, NOTICE_ARCHIVED,
 		           "the EMA's settings or tensors have changed, so a copy of the old EMA (step %" PRIu64 ") "
-		           "is archived as run %016" PRIx64 "",
+		           "is archived as run %016" PRIx64,
 		           job->save.name.step, job->save.run.id);
 		service_event(service, EVENT_NOTICE, model->name, 0, "%s: step %" PRIu64 " is archived as run %016" PRIx64, model->name,
 		              job->save.name.step, job->save.run.id);

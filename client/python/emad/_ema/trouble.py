@@ -58,6 +58,8 @@ class Trouble:
 
     def begin(self, name: str, updates: int, error: Exception, advice: str = "") -> None:
         """Warns of a failure, unless the current failure has been reported already."""
+        if isinstance(error, Warning):  # No request has failed: the script has turned warnings into errors.
+            raise error
         if self.warning.take():
             reword_for_ema(error)
             what = str(error) if isinstance(error, Error) else f"{type(error).__name__}: {error}"

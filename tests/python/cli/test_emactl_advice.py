@@ -123,7 +123,7 @@ def test_kept_checkpoints_are_deleted_as_told(job: Job, has_current: bool) -> No
 
 def test_the_option_that_skips_a_tensor_keeps_the_files_specification(job: Job) -> None:
     bad = np.full(2, np.nan, "f4")
-    tensors = {"ema.w": WEIGHTS["w"], "ema.a": bad, "ema.b": bad}
+    tensors = {"ema.w": WEIGHTS["w"], "ema.a": bad, "ema.b[0]": bad}
     metadata = {"emad.profile": "slow", "emad.schedule": "constant:decay=0.9", "emad.rules": "copy=*"}
     save_file(tensors, job.shell.home / "ema.safetensors", metadata)
     option: list[str] = []
@@ -132,7 +132,7 @@ def test_the_option_that_skips_a_tensor_keeps_the_files_specification(job: Job) 
         if said.returncode:
             option = shlex.split(said.stderr[said.stderr.rindex("--profile") :])
     schedule, *rules = job.client.show(NAME)["profiles"][0]["specification"].split(";")
-    assert (schedule, sorted(rules)) == ("slow=constant:decay=0.9", ["copy=*", "drop=a", "drop=b"])
+    assert (schedule, sorted(rules)) == ("slow=constant:decay=0.9", ["copy=*", "drop=a", "drop=b?0]"])
 
 
 def test_the_option_for_another_schedule_keeps_the_files_rules(job: Job) -> None:

@@ -170,6 +170,14 @@ def test_beside_a_service_the_command_names_the_daemon_that_has_the_run(monkeypa
     assert emactl_command(variables, "remove", ["net"]) == f"{expected}emactl remove net"
 
 
+def test_a_client_connects_although_its_working_directory_is_gone(own_daemon, monkeypatch):
+    (directory := own_daemon.directory / "gone").mkdir()
+    monkeypatch.chdir(directory)
+    directory.rmdir()
+    with emad.Client("../emad.sock") as client:
+        assert client.ping().pid == own_daemon.process.pid
+
+
 # ---- the disk ----
 
 

@@ -365,7 +365,7 @@ def test_a_new_training_begins_without_scores(own_daemon, reached, trainer, name
         push(other, 1)
         assert reached.scores(name) == {}
         push(other, *range(2, 12))  # step 1 has gone from memory
-        with pytest.warns(RuntimeWarning, match="accuracy=1 is not kept: .*--run"):
+        with pytest.warns(RuntimeWarning, match="accuracy=1 is not kept: .*rollback"):
             view.score(accuracy=1)
         assert reached.scores(name) == {}
         reached.checkpoint(name)  # test_kill_sweep.py kills before and during the new run's first write
@@ -373,7 +373,7 @@ def test_a_new_training_begins_without_scores(own_daemon, reached, trainer, name
         own_daemon.start()
         with pytest.warns(emad.DaemonWarning):
             push(other, 12)
-        with pytest.warns(RuntimeWarning, match="accuracy=1 is not kept: .*--run"):
+        with pytest.warns(RuntimeWarning, match="accuracy=1 is not kept: .*rollback"):
             view.score(accuracy=1)
         score(reached, name, accuracy=0.1)
         assert raw_value(reached, name, "accuracy") == (12, 12)

@@ -57,7 +57,7 @@ def test_a_model_takes_what_it_needs(own: DaemonProcess) -> None:
         client.trainer("net", VALUES, profiles={"ema": "constant:decay=0.5"}) as trainer,
     ):
         told = re.search(
-            r"; (\d+) MB of weights, (\d+) MB in the daemon, and up to (\d+) MB while the EMA is being read",
+            r"; (\d+) MB of weights, (\d+) MB in the daemon, and up to (\d+) MB with one reader",
             trainer.report,
         )
         assert told, trainer.report

@@ -27,6 +27,8 @@ from conftest import WAIT_SECONDS, DaemonProcess
 from ema_classes import KINDS, Training, own_function
 from emad._base.abi import CClientOptions
 from emad._base.commands import daemon_variables, emactl_command
+from emad._group.stored_shards import _former
+from ports import free_port
 from test_disk_warnings import break_disk, told
 from test_network import Secure, token_files  # noqa: F401
 from test_own_daemon import sockets_of
@@ -176,6 +178,33 @@ def test_a_client_connects_although_its_working_directory_is_gone(own_daemon, mo
     directory.rmdir()
     with emad.Client("../emad.sock") as client:
         assert client.ping().pid == own_daemon.process.pid
+
+
+def test_start_brings_back_the_daemon_of_a_former_node(shell):
+    url, job = f"tcp://127.0.0.1:{free_port()}", {"XDG_CONFIG_HOME": str(shell.home / "job")}
+    (shell.home / "job/emad").mkdir(parents=True)
+    settings = f"[daemon]\nstate-dir={shell.home}/runs\n[network]\nlisten={url}\nanonymous=read\n"
+    (shell.home / "job/emad/emad.conf").write_text(settings)
+    shell.add_namesake("net")
+    shell.check(f"python3 -c {shlex.quote(JOB)} && emactl stop", **job)
+    with pytest.raises(emad.AwayError) as refusal:
+        _former(url, 0.1)
+    try:
+        shell.check(command_in(str(refusal.value), "start"), **job)
+        with _former(url, WAIT_SECONDS) as former, former.view("net") as view:
+            assert list(view) == ["w"]
+    finally:
+        shell.check("emactl stop", **job)
+        shutil.rmtree(sockets_of(f"{shell.home}/runs"), ignore_errors=True)
+    shell.assert_untouched()
+
+
+def test_start_brings_back_the_default_daemon_with_its_runs(shell):
+    shell.add_namesake("net")
+    shell.check("emactl stop")
+    shell.check(command_in(shell.run("emactl --timeout 0.1 ping").stderr, "start"))
+    with emad.Client(shell.url) as client:
+        assert client.show("net")["step"] == 1
 
 
 # ---- the disk ----

@@ -156,7 +156,10 @@ def _former(url: str, timeout: float | None) -> Client:
         return Client(url, timeout)
     except AwayError as error:
         host = urlsplit(url).hostname or "its host"
-        text = f"{error}. Start that daemon again on {host}, with the earlier job's settings and state directory"
+        text = (
+            f"{error}. If the earlier job started that daemon, run `emactl start` on {host} with that job's "
+            "environment variables"
+        )
         raise error_from(error.code, error.name, text, error.reason) from None
 
 

@@ -75,7 +75,7 @@ LONGEST_FILES = (
 
 def turn(file: Path) -> int:
     # PyTorch's first backward pass starts a thread for each device, so that the simulated one must be there by then.
-    if file.name.startswith("test_device"):
+    if file.name.startswith(("test_device", "test_reader_waits")):
         return -1
     return LONGEST_FILES.index(file.name) if file.name in LONGEST_FILES else len(LONGEST_FILES)
 

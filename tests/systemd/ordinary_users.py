@@ -55,7 +55,7 @@ PLAIN_TESTS = (
     "c/test_c_pages.py::test_the_guide_trains_resumes_and_evaluates",
     "c/test_c_pages.py::test_the_loop_of_the_readme",
     "docs/test_pages.py::test_a_hand_written_ema_and_its_replacement_resume_from_each_other",
-    "docs/test_migrating.py::test_the_subclass_for_detectors_resumes_its_run_with_the_scores",
+    "docs/test_migrating.py::test_the_subclass_for_detectors_loads_what_their_class_loads",
     "docs/test_pages.py::test_a_sharded_model_is_read_and_pushed_in_parts",
     "docs/test_pages.py::test_the_client_in_ten_messages_of_the_protocol_s_page_works",
     "files/test_hugging_face.py::test_inference_servers_get_each_average_by_the_manuals_line",

@@ -32,8 +32,9 @@ def job(client, seed, step_count, checkpoint=None):
 
 
 def restored_by(text, run, client, url):
-    command = re.search(r"[`']emactl (rollback .*?)[`'] restores", text)[1]
-    done = run(*shlex.split(command), url=url)
+    address, command = re.search(r"`EMAD_SOCKET=(\S+) emactl (rollback .*?)` restores", text).groups()
+    assert address == url
+    done = run(*shlex.split(command), url=address)
     assert done.returncode == 0, done.stderr
     with client.view("net") as view:
         return view.step

@@ -56,11 +56,17 @@ def warm_python() -> str:
     path, address = f"{folder}/python3", f"{folder}/socket"
     Path(path).write_text(CLIENT.format(python=sys.executable, address=address))
     Path(path).chmod(0o700)
+    # PyTorch reads this when it is imported, so a program's own value comes too late. With more threads, which wait
+    # busily for each other, a small model trains many times slower on a busy machine.
+    environment = {"OMP_NUM_THREADS": "1", **os.environ}
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
         listener.bind(address)
         listener.listen()
         server = subprocess.Popen(
-            [sys.executable, __file__, str(listener.fileno())], stdin=subprocess.PIPE, pass_fds=[listener.fileno()]
+            [sys.executable, __file__, str(listener.fileno())],
+            stdin=subprocess.PIPE,
+            pass_fds=[listener.fileno()],
+            env=environment,
         )
     atexit.register(server.communicate)
     servers.append(server.pid)

@@ -24,7 +24,7 @@ def test_a_changing_uid_leaves_no_copies_and_gets_no_warning(tmp_path):
 
         def emactl(uid, *arguments):
             command = [*container_of(uid), BUILD / "emactl", "--json", *arguments]
-            return json.loads(subprocess.check_output(command, env=node.environment, timeout=WAIT_SECONDS))
+            return subprocess.check_output(command, env=node.environment, timeout=WAIT_SECONDS)
 
         for step, uid in enumerate([ALICE, BOB, CAROL, ALICE], 1):
             sockets = node.directory.with_name(f"emad-{uid}-{node.directory.name.rpartition('-')[2]}")
@@ -32,5 +32,5 @@ def test_a_changing_uid_leaves_no_copies_and_gets_no_warning(tmp_path):
             job = Training(node.start({}, *container_of(uid), sys.executable, "-c", TRAINER, "net")).push()
             _, errors = job.process.communicate(timeout=WAIT_SECONDS)
             assert (job.step, job.process.returncode) == (step, 0) and "belongs to" not in errors
-            assert emactl(uid, "history", "net")["archived"] == []
-            emactl(uid, "stop")
+            assert json.loads(emactl(uid, "history", "net"))["archived"] == []
+            emactl(uid, "stop")  # It prints nothing if the daemon has exited by itself.

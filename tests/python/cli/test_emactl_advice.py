@@ -21,8 +21,9 @@ import pytest
 from advice import Shell, command_in, commands_in, shell  # noqa: F401
 from conftest import WAIT_SECONDS, DaemonProcess, wait_gone
 from ports import free_port
-from safetensors.numpy import load_file, save_file
 from tight_disk import Disk, weights
+
+safetensors = pytest.importorskip("safetensors.numpy")
 
 pytestmark = pytest.mark.filterwarnings("ignore::emad.EmadWarning")
 
@@ -97,7 +98,7 @@ def process(tmp_path: Path) -> Iterator[DaemonProcess]:
 
 def test_an_import_names_the_command_that_restores_the_replaced_run(each_job: Job) -> None:
     old = each_job.train(3)
-    save_file(WEIGHTS, each_job.shell.home / "ema.safetensors")
+    safetensors.save_file(WEIGHTS, each_job.shell.home / "ema.safetensors")
     said = each_job.emactl("import", "--replace", "--", NAME, "ema.safetensors")
     assert each_job.client.history(NAME)["run"]["id"] != old
     each_job.shell.follow(said.stdout + said.stderr)
@@ -125,7 +126,7 @@ def test_the_option_that_skips_a_tensor_keeps_the_files_specification(job: Job) 
     bad = np.full(2, np.nan, "f4")
     tensors = {"ema.w": WEIGHTS["w"], "ema.a": bad, "ema.b[0]": bad}
     metadata = {"emad.profile": "slow", "emad.schedule": "constant:decay=0.9", "emad.rules": "copy=*"}
-    save_file(tensors, job.shell.home / "ema.safetensors", metadata)
+    safetensors.save_file(tensors, job.shell.home / "ema.safetensors", metadata)
     option: list[str] = []
     for _ in range(3):
         said = job.emactl("import", "--strip", "ema.", *option, "--", NAME, "ema.safetensors")
@@ -137,7 +138,7 @@ def test_the_option_that_skips_a_tensor_keeps_the_files_specification(job: Job) 
 
 def test_the_option_for_another_schedule_keeps_the_files_rules(job: Job) -> None:
     metadata = {"emad.profile": "slow", "emad.schedule": "yolo", "emad.rules": "copy=w", "emad.schedule_assumed": "1"}
-    save_file(WEIGHTS, job.shell.home / "ema.safetensors", metadata)
+    safetensors.save_file(WEIGHTS, job.shell.home / "ema.safetensors", metadata)
     said = job.emactl("import", "--", NAME, "ema.safetensors").stderr
     option = shlex.split(said[said.index("--profile") :].splitlines()[0])
     assert job.emactl("import", "--replace", *option, "--", NAME, "ema.safetensors").returncode == 0
@@ -165,7 +166,7 @@ def test_tune_names_the_command_that_exports_a_better_version(each_job: Job) -> 
         best = view["w"].copy()
     said = each_job.emactl("tune", "--score", "loss", "--trials", 3, "-x", "echo loss: 1", "--", NAME).stdout
     each_job.shell.check(re.findall("To export it: (.*)", said)[0])
-    np.testing.assert_equal(load_file(each_job.shell.home / "step-30.safetensors"), {"w": best})
+    np.testing.assert_equal(safetensors.load_file(each_job.shell.home / "step-30.safetensors"), {"w": best})
 
 
 # ---- commands that only read ----

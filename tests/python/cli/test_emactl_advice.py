@@ -23,8 +23,6 @@ from conftest import WAIT_SECONDS, DaemonProcess, wait_gone
 from ports import free_port
 from tight_disk import Disk, weights
 
-safetensors = pytest.importorskip("safetensors.numpy")
-
 pytestmark = pytest.mark.filterwarnings("ignore::emad.EmadWarning")
 
 NAME = "-lr 0.1/net"
@@ -97,6 +95,7 @@ def process(tmp_path: Path) -> Iterator[DaemonProcess]:
 
 
 def test_an_import_names_the_command_that_restores_the_replaced_run(each_job: Job) -> None:
+    safetensors = pytest.importorskip("safetensors.numpy")
     old = each_job.train(3)
     safetensors.save_file(WEIGHTS, each_job.shell.home / "ema.safetensors")
     said = each_job.emactl("import", "--replace", "--", NAME, "ema.safetensors")
@@ -123,6 +122,7 @@ def test_kept_checkpoints_are_deleted_as_told(job: Job, has_current: bool) -> No
 
 
 def test_the_option_that_skips_a_tensor_keeps_the_files_specification(job: Job) -> None:
+    safetensors = pytest.importorskip("safetensors.numpy")
     bad = np.full(2, np.nan, "f4")
     tensors = {"ema.w": WEIGHTS["w"], "ema.a": bad, "ema.b[0]": bad}
     metadata = {"emad.profile": "slow", "emad.schedule": "constant:decay=0.9", "emad.rules": "copy=*"}
@@ -137,6 +137,7 @@ def test_the_option_that_skips_a_tensor_keeps_the_files_specification(job: Job) 
 
 
 def test_the_option_for_another_schedule_keeps_the_files_rules(job: Job) -> None:
+    safetensors = pytest.importorskip("safetensors.numpy")
     metadata = {"emad.profile": "slow", "emad.schedule": "yolo", "emad.rules": "copy=w", "emad.schedule_assumed": "1"}
     safetensors.save_file(WEIGHTS, job.shell.home / "ema.safetensors", metadata)
     said = job.emactl("import", "--", NAME, "ema.safetensors").stderr
@@ -160,6 +161,7 @@ def test_the_command_with_more_import_options_reaches_the_same_daemon(shell: She
 
 @pytest.mark.long
 def test_tune_names_the_command_that_exports_a_better_version(each_job: Job) -> None:
+    safetensors = pytest.importorskip("safetensors.numpy")
     each_job.train(30, profiles={"ema": "power:std=0.1,snapshot=10", "short": "power:std=0.05,snapshot=10"})
     with each_job.client.view(NAME) as view:
         view.score(loss=0.5)

@@ -16,6 +16,7 @@ import pytest
 from c_ranks import Job, host  # noqa: F401
 from conftest import SUPPORT, WAIT_SECONDS, sampled
 from emad._base import on_disk, restarts
+from holders import wait_until
 from warm_python import warm_python
 
 pytest.importorskip("torch")
@@ -69,6 +70,8 @@ PYTHON_CALLS = {
 }
 C_CALLS = ("open", "resume", "update", "read", "save", "score", "close")
 MOMENTS = ("before", "into", "after")
+# These wait for the next daemon only if the old one has refused them: see "Restarts" in systemd/README.md.
+STARTS_AND_LOADS = ("start", "load", "open", "resume")
 
 
 class Service:
@@ -98,13 +101,22 @@ class Service:
         self.daemon.start(under=self.under)
         self.client.close()
 
-    def restart_around(self, call, moment, seconds=0.3):
-        """The restart goes on after `seconds`, whether the call waits for it, has ended, or has not got that far."""
+    def refusals(self):
+        return self.client.status()["counters"]["requests_failed"]
+
+    def restart_around(self, call, moment, seconds=0.3, name=""):
+        """The restart goes on after `seconds`, whether the call waits for it, has ended, or has not got that far.
+
+        For a start or a load, the seconds count from when it has reached the old daemon.
+        """
         if moment == "before":
             call()
         self.begin_shutdown()
+        refusals = self.refusals()
         with futures.ThreadPoolExecutor(1) as pool:
             during = pool.submit(call if moment == "into" else list)
+            if name.startswith(STARTS_AND_LOADS):
+                wait_until(lambda: during.done() or self.refusals() > refusals)
             futures.wait([during], seconds)
             self.end_restart()
             during.result(WAIT_SECONDS)
@@ -145,7 +157,7 @@ def play_python(service, host, call, moment, is_last, **options):
     before, line = PYTHON_CALLS[call]
     with python_job(service) as do:
         do(before)
-        service.restart_around(lambda: do(line), moment, **options)
+        service.restart_around(lambda: do(line), moment, name=call, **options)
         if call != "close" and not is_last:
             do("update(8); update(9); assert swapped() == 9")
         do("ema.close()")
@@ -178,7 +190,7 @@ def play_c(service, host, call, moment, is_last, **options):
         "score": lambda: rank.call("score", 1),
         "close": job.close,
     }
-    service.restart_around(calls[call], moment, **options)
+    service.restart_around(calls[call], moment, name=call, **options)
     if call != "close":
         if not is_last:
             job.train(2).validate()

@@ -6,7 +6,7 @@
  *
  * The environment's EMAD_SCARCE says which fails, counted over all threads from the beginning of main: "17" the 17th
  * alone, "17+" that and all that follow. The first that fails is said on the standard error stream, with the calls
- * that led to it.
+ * that led to it. So are the calls that lead to an abort.
  */
 #pragma once
 

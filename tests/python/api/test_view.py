@@ -347,9 +347,10 @@ def test_leaving_the_block_checks_unless_you_did(own_daemon, name):
                     1 / 0
 
 
-def test_a_wait_for_the_application_ends_in_time(own_daemon, name, tmp_path):
+def test_a_wait_for_the_application_ends_in_time(client, name):
+    """It needs the default lease-min: with a short one, the oldest view may always be due before a push has to wait."""
     value = np.zeros(8)
-    with emad.Client(own_daemon.url) as client, client.trainer(name, {"w": value}) as trainer:
+    with client.trainer(name, {"w": value}) as trainer:
         held = [client.view(name)]
         for step in itertools.count(1):
             try:
@@ -358,4 +359,6 @@ def test_a_wait_for_the_application_ends_in_time(own_daemon, name, tmp_path):
                 if "accepted" in str(late):  # if not, the machine is busy, and the push did not come that far
                     break
             held.append(client.view(name))
-        trainer.flush()
+        for view in held:
+            view.close()
+        assert trainer.flush().step == step

@@ -175,6 +175,10 @@ def mapping_count(process):
 @pytest.mark.long
 def test_diff_begins_again_when_the_daemon_takes_a_version_back(emactl, own_daemon, name):
     """`emactl diff` is stopped in the middle, until its versions are gone. If it was too quick, the test tries again."""
+    # A daemon with spare slots takes no version back.
+    own_daemon.stop()
+    own_daemon.configuration.write_text(own_daemon.configuration.read_text() + "slots=3\n")
+    own_daemon.start()
     state = {"w": numpy.zeros(4 << 20, numpy.float32)}
     step = 0
     with emad.Client(own_daemon.url) as client:

@@ -26,7 +26,7 @@ static void calls_tell(void)
 	backtrace_symbols_fd(calls, backtrace(calls, CALLS_MAX), STDERR_FILENO);
 }
 
-/* The thread that aborts need not be the one whose allocation failed first, and assert() has no memory left to say where it is. */
+/* Another thread's allocation may have failed first, and assert() has no memory left to say where it is. */
 static void abort_tell(int number)
 {
 	(void)number;

@@ -14,7 +14,9 @@ from proxy import Proxy
 import emad
 
 # On a slow machine a new model's memory gets a bar of its own first, of another size.
-BAR = re.compile(r"\r\x1b\[K\[=*>? *\] +(\d+) %  (\S+ \S+) of (\S+ \S+)  \S+ \S+/s  \S+ \S+ left(?!  allocating memory)")
+BAR = re.compile(
+    r"\r\x1b\[K\[=*>? *\] +(\d+) %  (\S+ \S+) of (\S+ \S+)  \S+ \S+/s  \S+ \S+ left(?!  allocating memory)"
+)
 ELEMENTS = 4_000_000
 
 

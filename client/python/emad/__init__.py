@@ -66,7 +66,7 @@ from ._warn import (
 )
 
 # The Makefile and pyproject.toml read the version of all parts from this line.
-__version__ = "0.7.0"
+__version__ = "0.8.0"
 
 __all__ = [
     "ArgumentError",

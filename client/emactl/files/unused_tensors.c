@@ -52,7 +52,7 @@ static bool may_be_unused(const char *name, const struct average_tensors *tensor
 
 	/* PEFT also saves frozen embeddings, if they were resized or have an adapter. */
 	if (tensors->adapter.name.bytes)
-		return !number && !strstr(name, "lora_");
+		return !number && !strstr(name, "lora_") && !strstr(name, ".lora.");
 	/* DETR's frozen BatchNorm has no counter. */
 	if (name_ends(name, ".num_batches_tracked"))
 		return true;

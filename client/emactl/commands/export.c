@@ -89,9 +89,9 @@ static void export_report(const struct emactl *emactl, const struct wanted *want
 		fputs(": ", stdout);
 		if (emactl->values[EXPORT_BEST])
 			printf("profile %s, ", wanted->profile);
-		printf("%s%s%s, version %" PRIu64 ", step %" PRIu64 ", %" PRIu64 " updates, in %s\n",
+		printf("%s%s%s, version %" PRIu64 ", step %" PRIu64 ", %s, in %s\n",
 		       name ? name : "", name ? ", " : "", format_bytes(info->file_bytes).text, info->version,
-		       info->step, info->updates, format_duration_us(elapsed_us).text);
+		       info->step, format_counted(info->updates, "update").text, format_duration_us(elapsed_us).text);
 	}
 	if (!emactl->is_json)
 		output_warnings(emactl, warnings.text);

@@ -59,9 +59,9 @@ static void notes_print(const struct emactl *emactl, const struct emad_sum *sum)
 	output_warnings(&(const struct emactl){.command = emactl->command}, emad_sum_warning(sum));
 	if (sum->later_count)
 		output_note(emactl,
-			    "%zu snapshots after step %" PRIu64 " are skipped, because the EMA is computed for that "
-			    "step",
-			    sum->later_count, sum->step);
+			    "%s after step %" PRIu64 " %s skipped, because the EMA is computed for that step",
+			    format_counted(sum->later_count, "snapshot").text, sum->step,
+			    sum->later_count == 1 ? "is" : "are");
 	if (sum->error > POSTHOC_ERROR_NOTED)
 		output_note(emactl,
 		            "this result only approximates the requested EMA (error %s %%): in the next run, take "
@@ -93,9 +93,9 @@ static int posthoc_report(const struct emactl *emactl, const struct posthoc *pos
 		table_write_safe(stdout, report->file);
 		printf(": %s, ", format_bytes(sum->file_bytes).text);
 	}
-	printf("EMA length --std %s at step %" PRIu64 ", %zu snapshots, approximation error %s %%",
-	       format_real(posthoc->options.std, 6).text,
-	       sum->step, sum->part_count, format_real(100 * sum->error, ERROR_DIGITS).text);
+	printf("EMA length --std %s at step %" PRIu64 ", %s, approximation error %s %%",
+	       format_real(posthoc->options.std, 6).text, sum->step,
+	       format_counted(sum->part_count, "snapshot").text, format_real(100 * sum->error, ERROR_DIGITS).text);
 	if (report->file)
 		printf(", in %s", format_duration_us(report->elapsed_us).text);
 	putchar('\n');
@@ -187,7 +187,7 @@ const struct command COMMAND_POSTHOC = {
 	.argument_count_max = SNAPSHOTS_PATH_COUNT_MAX,
 	.summary = "reconstruct an EMA of any length from snapshots (post-hoc EMA)",
 	.text = "Makes an EMA of any length after the run. It needs snapshots of two profiles with the schedule 'power',\n"
-		"which the daemon keeps on disk, for example:\n"
+		"which the daemon keeps on disk. For a run of 20,000 steps, for example:\n"
 		"  narrow=power:std=0.05,snapshot=1000  wide=power:std=0.1,snapshot=1000\n"
 		"From these two you can make every length between about half and three times theirs, at the step of any\n"
 		"snapshot. The length (std) is the standard deviation of the averaged steps as a fraction of all steps so\n"

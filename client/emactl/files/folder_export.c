@@ -330,8 +330,8 @@ static void left_out_describe(struct job *job, const struct left_out *left_out)
 		used += (size_t)snprintf(names + used, sizeof(names) - used, "%s'%.80s'", i == 0 ? "" : i == 1 ? ", then " : ", ",
 		                         left_out->names[i]);
 	snprintf(job->result.warning, sizeof(job->result.warning),
-	         "%s lacks %u tensors of the EMA, such as %s, so they were skipped. To keep them, %s",
-	         input_file_name(job->like->path), left_out->count, names,
+	         "%s lacks %u tensor%s of the EMA, such as %s, so they were skipped. To keep them, %s",
+	         input_file_name(job->like->path), left_out->count, left_out->count == 1 ? "" : "s", names,
 	         weights_folder_advice(job->like,
 	                               "set --like to a directory written by the trained model's save_pretrained, or "
 	                               "export without --like"));

@@ -83,7 +83,7 @@ static void totals_print(const struct comparison *comparison, uint64_t top)
 	model_or_file_print(&comparison->a);
 	printf("\n");
 	model_or_file_print(&comparison->b);
-	printf("\n%" PRIu32 " tensors in both, %" PRIu32 " differ", comparison->compared_count,
+	printf("\n%s in both, %" PRIu32 " differ", format_counted(comparison->compared_count, "tensor").text,
 	       comparison->differing_count);
 	if (comparison->differing_count > top)
 		printf(" (the %" PRIu64 " that differ most are shown)", top);

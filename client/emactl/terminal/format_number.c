@@ -61,6 +61,14 @@ static struct formatted format_two_units(uint64_t large, const char *large_unit,
 	return figure;
 }
 
+struct formatted format_counted(uint64_t count, const char *noun)
+{
+	struct formatted result;
+
+	snprintf(result.text, sizeof(result.text), "%" PRIu64 " %s%s", count, noun, count == 1 ? "" : "s");
+	return result;
+}
+
 struct formatted format_duration_us(uint64_t duration_us)
 {
 	const uint64_t seconds = duration_us / 1000000;

@@ -17,6 +17,9 @@ struct formatted format_bytes(uint64_t bytes);
 /* "314", "25.6 M", "1.3 G": plain up to 99,999. */
 struct formatted format_count(uint64_t count);
 
+/* "1 tensor", "314 tensors". */
+struct formatted format_counted(uint64_t count, const char *noun);
+
 /* "42 us", "3.1 ms", "3.2 s", "4 min 12 s", "3 h 5 min", "12 d 4 h". */
 struct formatted format_duration_us(uint64_t duration_us);
 

@@ -57,8 +57,10 @@ static int file_scan(struct verification *file, struct progress *progress, struc
 		return code;
 	}
 	if (file->total.nan_count)
-		code = reason_set(reason, STATUS_ECORRUPT, "%s: %llu values in %u of its %u tensors are NaN",
-		                  input_file_name(file->source.path), (unsigned long long)file->total.nan_count, file->damaged_count, tensor_count);
+		code = reason_set(reason, STATUS_ECORRUPT, "%s: %llu value%s in %u of its %u tensor%s %s NaN",
+		                  input_file_name(file->source.path), (unsigned long long)file->total.nan_count,
+		                  file->total.nan_count == 1 ? "" : "s", file->damaged_count, tensor_count,
+		                  tensor_count == 1 ? "" : "s", file->total.nan_count == 1 ? "is" : "are");
 	return code;
 }
 

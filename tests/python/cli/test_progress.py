@@ -80,7 +80,7 @@ def test_an_import_over_a_network_shows_how_far_it_is(slow, emactl, tmp_path):
     subprocess.run([emactl, "--socket", slow.url, "export", "net", "-o", file], check=True, capture_output=True)
     names = (f"other{number}" for number in itertools.count())
     left = left_behind_a_bar(lambda: [emactl, "--socket", slow.far, "--timeout", WAIT_SECONDS, "import", next(names), file])
-    assert ": 1 tensors" in left
+    assert ": 1 tensor," in left
 
 
 @pytest.mark.long

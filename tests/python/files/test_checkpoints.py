@@ -477,7 +477,7 @@ def test_numbers_beside_tensors_are_left_out_and_other_tensors_are_not():
     assert_same(emad.migrate.load({**AVERAGE, "epoch": 3, "arch": "resnet18", "classes": ["a", "b"]}).tensors, AVERAGE)
     state = {"ema": {"backbone": AVERAGE, "scale": torch.ones(1)}}
     with pytest.raises(
-        emad.ArgumentError, match=r"the checkpoint holds 'ema\.backbone' \(9 tensors\), 'ema' \(1 tensors\)"
+        emad.ArgumentError, match=r"the checkpoint holds 'ema\.backbone' \(9 tensors\), 'ema' \(1 tensor\)"
     ):
         emad.migrate.load(state, key="ema")
 

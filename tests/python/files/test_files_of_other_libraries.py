@@ -70,7 +70,7 @@ def test_complex_and_packed_tensors_are_read_merged_and_left_out(run, client, na
     assert np.frombuffer(merged["packed"], np.uint32).tolist() == [7, 3]
     assert "its dtype U32" not in run("get", files[0], "w").stderr
     assert "its dtype U32" in run("get", files[0], "packed", status=65).stderr
-    assert "skipped 1 tensors" in run("import", name, files[0], "--updates", 5).stderr
+    assert "skipped 1 tensor " in run("import", name, files[0], "--updates", 5).stderr
     with client.view(name) as view:
         assert {key: value.tolist() for key, value in view.state_dict().items()} == {
             "c": [[1, 2], [3, -4]],
@@ -253,7 +253,7 @@ def test_import_says_what_it_lacks_and_runs_nothing(run, name, tmp_path):
     torch = pytest.importorskip("torch")
     torch.save({"nets": {"teacher": {"w": torch.ones(3)}}, "x" * 900: 3}, tmp_path / "unknown.pt")
     done = run("import", name, tmp_path / "unknown.pt", status=65, EMAD_PYTHON=warm_python(), PATH="/nowhere")
-    assert "'nets.teacher' (1 tensors): choose one with key= (--key)" in done.stderr
+    assert "'nets.teacher' (1 tensor): choose one with key= (--key)" in done.stderr
     torch.save({"model_ema": {"w": torch.ones(3)}, "more": Runs(tmp_path / "ran")}, tmp_path / "unsafe.pt")
     (tmp_path / "emad").mkdir()
     (tmp_path / "emad" / "__init__.py").write_text(f"import os; os.mkdir({str(tmp_path / 'ran')!r})")

@@ -103,7 +103,7 @@ def test_an_export_drops_prefixes_and_names_what_the_folder_lacks(run, client, n
     with client.trainer(name, state, profiles={"ema": "constant:decay=0.5"}) as trainer:
         trainer.push(1, state, wait=True)
         result = run("export", name, "--like", like.path, "-o", f"{tmp_path}/out/")
-    assert result.returncode == 0 and "lacks 1 tensors of the EMA" in result.stderr and "'net.extra'" in result.stderr
+    assert result.returncode == 0 and "lacks 1 tensor of the EMA" in result.stderr and "'net.extra'" in result.stderr
     assert tensors(tmp_path / "out") == tensors(like.path)
 
 

@@ -139,7 +139,7 @@ def test_nan_in_what_was_written_is_told(tmp_path, verify):
     assert daemon.stop() == 0
     done = verify("--json", tmp_path / "state")
     assert done.returncode == 65
-    assert "ema.safetensors: 1 values in 1 of its 1 tensors are NaN" in rows(done)[0]["reason"]
+    assert "ema.safetensors: 1 value in 1 of its 1 tensor is NaN" in rows(done)[0]["reason"]
 
 
 def test_one_that_was_moved_under_another_s_name_is_damaged(state, verify):

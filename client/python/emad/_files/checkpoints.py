@@ -601,7 +601,7 @@ def parts_text(state: Any, path: str = "") -> str:
     found: list[tuple[str, int]] = sorted(parts(state, path), key=lambda row: -row[1])
     if not found:
         return ""
-    listed = ", ".join(f"'{path}' ({count} tensors)" for path, count in found[:8])
+    listed = ", ".join(f"'{path}' ({count} tensor{'s' * (count != 1)})" for path, count in found[:8])
     more = f" and {len(found) - 8} more" if len(found) > 8 else ""
     return f"the checkpoint holds {listed}{more}: choose one with key= (--key)"
 

@@ -180,7 +180,8 @@ class Checkpoint:
         """Lists the parts that may be weights, for messages."""
         parts = [part for part in self._parts if part.training_depth < 0 and part.shapes()]
         parts.sort(key=lambda part: -len(part.tensors))
-        return _listed([f"'{part.key}' ({len(part.tensors)} tensors)" for part in parts]) or "no weights"
+        counts = [(part.key, len(part.tensors)) for part in parts]
+        return _listed([f"'{key}' ({count} tensor{'s' * (count != 1)})" for key, count in counts]) or "no weights"
 
     def names_in(self, key: str) -> list[str]:
         """Returns the full names of the tensors directly in the part `key`."""

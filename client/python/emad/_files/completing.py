@@ -17,7 +17,7 @@ from .._models.modules import AsReal, Places, canonical_name, is_unreadable
 from .._models.saving import as_model_saves, has_own_way, is_dense
 from .._tensors import describe
 from .._warn import ModelWarning, warn
-from .torch_files import METADATA, is_torch_name, map_safetensors
+from .torch_files import METADATA, is_torch_name, map_safetensors, replace_durably
 
 _NAMES_SHOWN = 3
 
@@ -51,7 +51,7 @@ def completed_file(path: str | os.PathLike[str], found: Places, tied_once: bool)
             is_dense(one) and one.data_ptr() == tensors[key].data_ptr() for key, one in state.items()
         )
         if is_same and not is_torch_name(target):
-            os.replace(exported, target)
+            replace_durably(exported, target)
             return
         with open(partial, "xb") as file:
             if is_torch_name(target):
@@ -61,7 +61,7 @@ def completed_file(path: str | os.PathLike[str], found: Places, tied_once: bool)
                 _write(file, _without_ties(state) if tied_once else state, metadata, target)
             file.flush()
             os.fsync(file.fileno())
-        os.replace(partial, target)
+        replace_durably(partial, target)
     finally:
         for temporary in (exported, partial):
             temporary.unlink(missing_ok=True)

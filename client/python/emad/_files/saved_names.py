@@ -17,7 +17,7 @@ from .._base.safetensors import SIZE_BYTES, header_bytes, header_of, header_size
 from .._models.saved_as import Recipe, applied, renamed, rules_of, saved_recipes
 from .._tensors import describe
 from .._warn import ModelWarning, warn
-from .torch_files import map_safetensors
+from .torch_files import map_safetensors, replace_durably
 
 # The metadata key under which convert() records what it did, so that it can be undone. The value is a JSON object:
 # - "rules" says how each saved tensor is built from in-memory ones. client/emactl/files/saved_as.h has the format.
@@ -140,7 +140,7 @@ def _write(
             )
             file.flush()
             os.fsync(file.fileno())
-        partial.replace(path)
+        replace_durably(partial, path)
     finally:
         partial.unlink(missing_ok=True)
 

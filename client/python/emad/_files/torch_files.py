@@ -69,6 +69,17 @@ def written_as_called(path: str | bytes | os.PathLike[str]) -> Iterator[str]:
         written.unlink(missing_ok=True)
 
 
+def replace_durably(source: str | os.PathLike[str], target: str | os.PathLike[str]) -> None:
+    """Renames a file that has been synced, and syncs its directory, so that the new name survives a power cut."""
+    os.replace(source, target)
+    with contextlib.suppress(OSError):  # Some file systems cannot sync a directory, and some users cannot read it.
+        directory = os.open(Path(target).parent, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            os.fsync(directory)
+        finally:
+            os.close(directory)
+
+
 @contextlib.contextmanager
 def replacing(target: Path) -> Iterator[BinaryIO]:
     """Yields a temporary file, which is synced and atomically renamed to `target` when the with block succeeds."""
@@ -78,7 +89,7 @@ def replacing(target: Path) -> Iterator[BinaryIO]:
             yield file
             file.flush()
             os.fsync(file.fileno())
-        os.replace(partial, target)
+        replace_durably(partial, target)
     except OSError as error:
         if error.errno and error.filename in (None, str(partial)):
             raise OSError(error.errno, error.strerror, str(target)) from error

@@ -18,7 +18,7 @@ from .._base.safetensors import TIED, header_bytes
 from .._client import Exported
 from .._device.pieces import split
 from .._errors import ArgumentError
-from .._files.torch_files import written_as_called
+from .._files.torch_files import replace_durably, written_as_called
 from .._models.tied import as_attribute
 from .._ranks.node_boxes import (
     MARK,
@@ -264,7 +264,7 @@ class _File:
             os.fsync(self._file.fileno())
             self._file.close()
             with written_as_called(self._path) as path:
-                os.replace(self._temporary, path)
+                replace_durably(self._temporary, path)
         except (OSError, ArgumentError) as error:
             self.drop()
             return error

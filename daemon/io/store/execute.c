@@ -140,6 +140,9 @@ static int checkpoint_thin(struct workspace *workspace, int fd, const struct pla
 
 	if (!code)
 		code = files_checkpoint_delete(workspace->place, fd, name, reason);
+	/* The undo deletes its note next, after which a checkpoint that a power cut brings back would be final. */
+	if (!code && workspace->job->kind == JOB_UNDO)
+		code = synchronise(workspace, fd, name, reason);
 	if (!code && workspace->job->kind == JOB_SAVE)
 		thinned_add(&workspace->job->save.thinned, &thinned);
 	return code;

@@ -156,11 +156,47 @@ START_TEST(no_fault_of_the_disk_lets_an_evaluation_change_a_run)
 }
 END_TEST
 
+/* A state of the run's last step is loaded into the run itself, whose later checkpoints the undo then deletes. */
+START_TEST(an_undo_outlives_a_power_cut_and_keeps_the_scores_of_others)
+{
+	static const uint64_t step = 4;
+	const struct fake_push seed = {.step = step, .waits = true, .profile = "ema", .updates = step};
+	struct request request = request_of(OP_SCORE, NAME);
+	struct score found;
+
+	train(NAME, 100);
+	fake_trainer_init(&trainer, &host, NAME, fake_manifest(0, 1));
+	trainer.profiles[0] = "ema=constant:decay=0,snapshot=2";
+	ck_assert(join() && undo_request(OP_UNDO_HOLD));
+	trainer.resume = "must";
+	trainer.rewind = "restore";
+	trainer.start_step = &step;
+	ck_assert(join());
+	fake_trainer_fill(&trainer, 0, LOADED_VALUE);
+	ck_assert(success_of(fake_trainer_push_with(&trainer, &seed)));
+	request_set(&request, step, 2);
+	request_set(&request, score, text_of("loss"));
+	request_set(&request, value, 0.25);
+	ck_assert(success_of(fake_host_ask(&host, 5000, &request, NULL, 0)));
+	ck_assert(success_of(fake_query(&host, OP_CHECKPOINT, NAME)));
+	fake_host_gone(&host, trainer.peer);
+	ck_assert(undo_request(OP_UNDO_RELEASE));
+	fake_host_gone(&host, trainer.peer + 1000);
+	fake_host_finish(&host);
+	disk_lose(disk, NULL, NULL);
+	boot();
+	ck_assert_int_eq(average_of(NAME), 104);
+	ck_assert(scores_read(model_of(NAME)->facts.scores, 1, &found));
+	ck_assert(found.step == 2 && found.value == 0.25);
+}
+END_TEST
+
 int main(void)
 {
 	TCase *tcase = tcase_create("undo");
 
 	tcase_add_checked_fixture(tcase, empty_setup, teardown);
 	tcase_add_loop_test(tcase, no_fault_of_the_disk_lets_an_evaluation_change_a_run, 0, 2 * FAULT_COUNT);
+	tcase_add_test(tcase, an_undo_outlives_a_power_cut_and_keeps_the_scores_of_others);
 	return run_suite(suite_of(tcase));
 }

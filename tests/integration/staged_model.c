@@ -4,8 +4,15 @@
 
 struct emad_trainer *staged_model_train(struct emad_client *client, const char *name, uint32_t narrow_flags)
 {
+	return staged_model_resume(client, name, narrow_flags, EMAD_RESUME_AUTO);
+}
+
+struct emad_trainer *staged_model_resume(struct emad_client *client, const char *name, uint32_t narrow_flags,
+					 enum emad_resume resume)
+{
 	static const char *const newest[] = {"ema=constant:decay=0"};
-	static const struct emad_trainer_options options = {.profiles = newest, .profile_count = 1, .timeout_ms = -1};
+	const struct emad_trainer_options options = {
+		.profiles = newest, .profile_count = 1, .resume = resume, .timeout_ms = -1};
 	static const uint64_t shape[] = {WIDTH};
 	const struct emad_tensor tensors[] = {
 		{.name = "narrow", .dtype = EMAD_F32, .flags = narrow_flags, .dimension_count = 1, .shape = shape},

@@ -13,6 +13,8 @@ enum { WIDTH = 1000, TIMEOUT_MS = WAIT_MAX_MS };
 
 /* narrow_flags: those of "narrow", EMAD_TENSOR_... */
 struct emad_trainer *staged_model_train(struct emad_client *client, const char *name, uint32_t narrow_flags);
+struct emad_trainer *staged_model_resume(struct emad_client *client, const char *name, uint32_t narrow_flags,
+					 enum emad_resume resume);
 
 /* Writes the snapshot of a value into a stage, where wider elements come first. */
 void staged_model_fill(void *stage, double value);

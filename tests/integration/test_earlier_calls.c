@@ -158,6 +158,66 @@ START_TEST(short_steps_are_left_to_other_calls)
 }
 END_TEST
 
+/* Replaces a run of three steps by a new one, whose only snapshot is 9. Returns the id of the first. */
+static uint64_t run_replace(void)
+{
+	uint64_t run;
+
+	for (uint64_t step = 1; step < 4; step++) {
+		train((double)step);
+		OK(push(step));
+		average_is((double)step, step - 1);
+	}
+	OK(emad_trainer_run(trainer, &run));
+	emad_trainer_close(trainer);
+	trainer = staged_model_resume(client, "net", 0, EMAD_RESUME_NEVER);
+	train(9);
+	OK(emad_push(trainer, 1, (const void *[]){narrow, wide}, EMAD_PUSH_WAIT, TIMEOUT_MS, NULL));
+	return run;
+}
+
+START_TEST(weights_are_recognized_in_the_current_run_and_in_the_archived_one)
+{
+	static const struct {
+		double value;
+		enum emad_recognized current, archived;
+		uint64_t archived_step;
+	} cases[] = {
+		{1, EMAD_RECOGNIZED_NO, EMAD_RECOGNIZED_FIRST, 1},  {2, EMAD_RECOGNIZED_NO, EMAD_RECOGNIZED_EARLIER, 2},
+		{3, EMAD_RECOGNIZED_NO, EMAD_RECOGNIZED_NEWEST, 3}, {9, EMAD_RECOGNIZED_NEWEST, EMAD_RECOGNIZED_NO, 0},
+	};
+	struct emad_recognition found;
+
+	(void)run_replace();
+	for (size_t i = 0; i < sizeof cases / sizeof *cases; i++) {
+		train(cases[i].value);
+		OK(emad_recognize(trainer, (const void *[]){narrow, wide}, TIMEOUT_MS, &found));
+		ck_assert(found.recognized == cases[i].current && found.last_step == 1);
+		OK(emad_recognize_aside(trainer, TIMEOUT_MS, &found));
+		ck_assert_int_eq(found.recognized, cases[i].archived);
+		ck_assert(found.step == cases[i].archived_step && found.last_step == 3);
+	}
+}
+END_TEST
+
+/* _i: the fallback is cancelled. The trainer ends while the daemon is dead, to which that is the trainer's death. */
+START_TEST(the_fallback_is_restored_if_the_trainer_dies)
+{
+	const uint64_t run = run_replace();
+
+	ck_assert_int_eq(emad_trainer_fallback(trainer, run + 1, TIMEOUT_MS), EMAD_ENOVERSION);
+	OK(emad_trainer_fallback(trainer, run, TIMEOUT_MS));
+	if (_i)
+		OK(emad_trainer_fallback(trainer, 0, TIMEOUT_MS));
+	OK(emad_checkpoint(client, "net", TIMEOUT_MS, NULL));
+	harness_kill(&harness);
+	emad_trainer_close(trainer);
+	harness_start(&harness);
+	trainer = staged_model_train(client, "net", 0);
+	average_is(_i ? 9 : 3, _i ? 0 : 2);
+}
+END_TEST
+
 int main(void)
 {
 	TCase *cases = tcase_create("earlier_calls");
@@ -168,5 +228,7 @@ int main(void)
 	tcase_add_test(cases, weights_outlive_a_daemon_that_has_lost_its_memory);
 	tcase_add_test(cases, questions_about_many_objects_are_answered);
 	tcase_add_test(cases, short_steps_are_left_to_other_calls);
+	tcase_add_test(cases, weights_are_recognized_in_the_current_run_and_in_the_archived_one);
+	tcase_add_loop_test(cases, the_fallback_is_restored_if_the_trainer_dies, 0, 2);
 	return run_suite_as(suite_of(cases), CK_NOFORK);
 }

@@ -5,6 +5,7 @@
 #include "tests/unit/one_checkpoint.h"
 
 #include <check.h>
+#include <errno.h>
 
 #include "tests/run_suite.h"
 
@@ -212,6 +213,35 @@ START_TEST(an_expired_claim_is_freed_sooner_on_a_local_disk)
 }
 END_TEST
 
+/* A client gives up on a request that reports no progress for some seconds. */
+START_TEST(a_wait_for_another_nodes_claim_is_progress_until_the_name_is_free)
+{
+	struct request request = {.operation = OP_REMOVE};
+	const struct fake_reply *answer;
+	uint64_t free_ms;
+
+	nodes_begin(1);
+	holder = (struct claim_holder){.node = "node7", .beat = 1};
+	free_ms = host.now.monotonic_ms + CLAIM_SILENCE_MS / 2;
+	request_set(&request, model, text_of("run42/net"));
+	request_set(&request, call_id, 7);
+	request_set(&request, timeout_ms, 2000);
+	do {
+		const uint64_t number = fake_host_ask(&host, 5000, &request, NULL, 0);
+		const uint64_t due_ms = host.now.monotonic_ms + 1000;
+
+		if (host.now.monotonic_ms >= free_ms)
+			holder = (struct claim_holder){.node = ""};
+		while (!(answer = fake_host_answer(&host, number))) {
+			ck_assert_uint_lt(host.now.monotonic_ms, due_ms);
+			fake_host_wait(&host, 50);
+		}
+	} while (answer->reply.status == -EINPROGRESS);
+	ck_assert_int_eq(answer->reply.status, 0);
+	ck_assert_uint_ge(host.now.monotonic_ms, free_ms);
+}
+END_TEST
+
 int main(void)
 {
 	TCase *tcase = tcase_create("claims");
@@ -227,5 +257,6 @@ int main(void)
 	tcase_add_test(tcase, a_pause_of_the_server_is_not_the_holders_silence);
 	tcase_add_test(tcase, a_server_that_stays_slow_still_frees_a_dead_nodes_name);
 	tcase_add_loop_test(tcase, an_expired_claim_is_freed_sooner_on_a_local_disk, 0, 2);
+	tcase_add_test(tcase, a_wait_for_another_nodes_claim_is_progress_until_the_name_is_free);
 	return run_suite(suite_of(tcase));
 }

@@ -132,6 +132,61 @@ START_TEST(a_lost_step_stays_if_the_run_resumes_after_it)
 }
 END_TEST
 
+/* _i: the next daemon has the memory, but no state directory to write the version to. */
+START_TEST(a_score_outlives_a_crash_only_together_with_its_version)
+{
+	struct request request = request_of(OP_SCORE, NAME);
+
+	attempt_begin(FIRST, 0);
+	steps_push(FIRST, 1, SAVED_STEP);
+	score(SAVED_STEP);
+	steps_push(FIRST, SAVED_STEP + 1, LOST_STEP);
+	host.holds_files = true;
+	request_set(&request, step, LOST_STEP);
+	request_set(&request, score, text_of("accuracy"));
+	request_set(&request, value, 99);
+	request_set(&request, keep, true);
+	(void)fake_host_expect(&host, fake_host_ask(&host, 5000, &request, NULL, 0), 0);
+	ck_assert_uint_eq(score_count(), 2);
+	host.state_dir = _i ? NULL : host.state_dir;
+	ck_assert_int_eq(fake_host_crash(&host), 0);
+	host.holds_files = false;
+	ck_assert_int_eq(service_recover_checkpoints(host.service, &host.now), 0);
+	fake_host_settle(&host);
+	fake_host_wait(&host, 1000);
+	for (int start = 0; start < 2; start++) {
+		ck_assert_int_eq(average_of(NAME), FIRST + (_i && start ? SAVED_STEP : LOST_STEP));
+		ck_assert_uint_eq(score_count(), _i ? 1 : 2);
+		kill_and_boot();
+	}
+	(void)fake_host_expect(&host, fake_load(&host, LOST), _i ? STATUS_ENOMODEL : 0);
+}
+END_TEST
+
+/* Such a request comes from an evaluator of an earlier release. _i: the step that the run goes back to. */
+START_TEST(a_score_without_a_branch_counts_only_if_the_run_still_has_its_step)
+{
+	struct request request = request_of(OP_SCORE, NAME);
+	const bool is_abandoned = _i < SAVED_STEP;
+
+	attempt_begin(FIRST, 0);
+	steps_push(FIRST, 1, SAVED_STEP);
+	request_set(&request, step, SAVED_STEP);
+	request_set(&request, published_us, versions_newest(&model_of(NAME)->versions)->published_us);
+	(void)fake_host_expect(&host, fake_host_ask(&host, 5000, &request, NULL, 0), 0);
+	steps_push(FIRST, SAVED_STEP + 1, LOST_STEP);
+	(void)fake_host_expect(&host, fake_query(&host, OP_CHECKPOINT, NAME), 0);
+	kill_and_boot();
+	attempt_begin(SECOND, (uint64_t)_i);
+	steps_push(SECOND, (uint64_t)_i + 1, LOST_STEP);
+	request_set(&request, score, text_of("accuracy"));
+	request_set(&request, value, 99);
+	(void)fake_host_expect(&host, fake_host_ask(&host, 5000, &request, NULL, 0),
+			       is_abandoned ? STATUS_ENOVERSION : 0);
+	ck_assert_uint_eq(score_count(), !is_abandoned);
+}
+END_TEST
+
 int main(void)
 {
 	TCase *tcase = tcase_create("lost_steps");
@@ -140,5 +195,7 @@ int main(void)
 	tcase_add_loop_test(tcase, a_second_crash_does_not_bring_back_the_first_attempt, 0, 16);
 	tcase_add_loop_test(tcase, a_load_of_an_earlier_step_drops_a_lost_one_that_the_next_update_skips, 0, 2);
 	tcase_add_loop_test(tcase, a_lost_step_stays_if_the_run_resumes_after_it, 0, 4);
+	tcase_add_loop_test(tcase, a_score_outlives_a_crash_only_together_with_its_version, 0, 2);
+	tcase_add_loop_test(tcase, a_score_without_a_branch_counts_only_if_the_run_still_has_its_step, 1, LOST_STEP);
 	return run_suite(suite_of(tcase));
 }

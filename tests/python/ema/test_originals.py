@@ -11,8 +11,9 @@ import emad
 import peers
 import pytest
 import torch
+from diffusers_formula import diffusers_or_formula
 from emad import _library
-from emad.torch import AveragedModel, ExponentialMovingAverage, ModelEMA, ModelEmaV3
+from emad.torch import EMA, AveragedModel, EMAModel, ExponentialMovingAverage, ModelEMA, ModelEmaV3
 from torch.optim import swa_utils
 
 
@@ -31,12 +32,15 @@ CLASSES: list[tuple[Callable[[], Any], Any]] = [
     (torch_class, AveragedModel),
     (peers.timm_class, ModelEmaV3),
     (peers.torch_ema_class, ExponentialMovingAverage),
+    (peers.ema_pytorch_class, EMA),
+    (diffusers_or_formula, EMAModel),
 ]
 
 
-@pytest.mark.parametrize(("original", "own"), CLASSES, ids=["torch", "timm", "torch_ema"])
+@pytest.mark.parametrize(("original", "own"), CLASSES, ids=["torch", "timm", "torch_ema", "ema_pytorch", "diffusers"])
 def test_a_class_takes_the_arguments_of_its_original(original: Callable[[], Any], own: Any) -> None:
-    theirs, ours = ([*inspect.signature(one).parameters.values()] for one in (original(), own))
+    theirs, ours = ([*inspect.signature(one.__init__).parameters.values()] for one in (original(), own))
+    theirs = [one for one in theirs if one.kind is not one.VAR_KEYWORD]
     assert [(one.name, one.default) for one in ours[: len(theirs)]] == [(one.name, one.default) for one in theirs]
 
 

@@ -18,6 +18,7 @@ import peers
 import pytest
 import torch
 from conftest import sampled
+from diffusers_formula import diffusers_or_formula
 from ema_classes import plain
 from emad._ema.resume import names
 from test_interrupts import daemon  # noqa: F401
@@ -123,7 +124,7 @@ CLASSES = {
         beta=0.9, update_after_step=2, update_every=2, include_online_model=False,
     ),
     "ExponentialMovingAverage": OfList(peers.torch_ema_class, None, "update", "num_updates", decay=0.9),
-    "EMAModel": OfList(peers.diffusers_class, None, "step", "optimization_step", decay=0.9),
+    "EMAModel": OfList(diffusers_or_formula, None, "step", "optimization_step", decay=0.9),
 }  # fmt: skip
 
 

@@ -3,7 +3,8 @@
 from dataclasses import replace
 
 import pytest
-from emad._ema.resume.decision import Action, Facts, Loaded, Match, Reason, Run, decide
+from emad._ema.resume import decision as rules
+from emad._ema.resume.decision import CHECKSUM_STEPS, Action, Facts, Loaded, Match, Reason, Run, decide
 from emad._push.pace import EVERY_MAX
 
 CREATED = Run(0, is_created=True)
@@ -14,6 +15,8 @@ ALIKE = Run(8, versions=frozenset({4, 8}), resembles=True)
 GAPS = replace(ALIKE, has_gaps=True)
 STATE = Loaded(5, 5, has_header=True, has_ids=True)
 BARE = Loaded(5, 5)
+FIRST = Run(1, Match.NEWEST, 1)
+UNCOUNTED = Loaded(None, None)
 
 # Each case has the facts, and the expected action, reason, update count and step to roll back to.
 TABLE = {
@@ -184,6 +187,90 @@ TABLE = {
          Action.START_NEW, Reason.OTHER_STATE, 4, 0),
     "similar bare state with rounded weights is assumed to be of the run":
         (Facts("use", ALIKE, loaded=BARE, are_weights_rounded=True), Action.RESTORE, Reason.PROBABLY_OWN_STATE, 5, 0),
+    # The boundaries: steps 0 and 1, a step that is exactly the run's or a version's, and each half of a condition.
+    "constructor with resume never replaces other tensors":
+        (Facts("construction", UNKNOWN, mismatch="tensors", resume="never", updates=1),
+         Action.START_NEW, Reason.ASKED, 1, 0),
+    "constructor refuses other tensors for an updates option of 1":
+        (Facts("construction", UNKNOWN, mismatch="tensors", optimizer="fresh", updates=1),
+         Action.REFUSE, Reason.MISMATCH, 0, 0),
+    "constructor with other profiles and a used optimizer waits":
+        (Facts("construction", NEWEST, mismatch="profiles", optimizer="stepped"), Action.WAIT, Reason.UNDECIDED, 8, 0),
+    "constructor with moved shards and resume auto shows the run":
+        (Facts("construction", UNKNOWN, is_moved=True, resume="auto"), Action.WAIT, Reason.UNDECIDED, 8, 0),
+    "early read with the weights of step 1 continues":
+        (Facts("peek", FIRST), Action.CONTINUE, Reason.NEWEST_WEIGHTS, 1, 0),
+    "early read of an empty run waits":
+        (Facts("peek", Run(0, Match.NEWEST, is_created=True)), Action.WAIT, Reason.UNDECIDED, 0, 0),
+    "early read with the newest weights and a fresh optimizer waits":
+        (Facts("peek", NEWEST, optimizer="fresh"), Action.WAIT, Reason.UNPROVEN, 8, 0),
+    "early read rolls back to an exact step":
+        (Facts("peek", replace(EARLIER, match_step=4)), Action.ROLL_BACK, Reason.EARLIER_WEIGHTS, 4, 4),
+    "early read of a created run does not prove it":
+        (Facts("peek", replace(UNKNOWN, is_created=True)), Action.WAIT, Reason.UNDECIDED, 0, 0),
+    "moved shards are adapted for resume auto":
+        (Facts("use", UNKNOWN, is_moved=True, resume="auto", updates=5), Action.ADAPT, Reason.ASKED, 5, 0),
+    "moved shards are adapted for an evaluation":
+        (Facts("use", UNKNOWN, is_moved=True, is_training=False), Action.ADAPT, Reason.UNPROVEN, 8, 0),
+    "other tensors start a new run":
+        (Facts("use", NEWEST, mismatch="tensors"), Action.START_NEW, Reason.MISMATCH, 0, 0),
+    "resume auto ignores the archive":
+        (Facts("use", UNKNOWN, (NEWEST,), resume="auto"), Action.CONTINUE, Reason.ASKED, 8, 0),
+    "matching run of step 1 beats the archive":
+        (Facts("use", FIRST, (NEWEST,)), Action.CONTINUE, Reason.NEWEST_WEIGHTS, 1, 0),
+    "archived run of step 1 is restored":
+        (Facts("use", Run(0, Match.INITIAL), (FIRST,)), Action.BRING_BACK, Reason.ARCHIVED_RUN, 1, 0),
+    "archived run of step 0 is not restored":
+        (Facts("use", Run(0), (Run(0, Match.NEWEST),)), Action.START_NEW, Reason.NO_RUN, 0, 0),
+    "updates option resumes a run without checksums":
+        (Facts("use", Run(8, Match.UNTRACKED), updates=8), Action.CONTINUE, Reason.ASKED, 8, 0),
+    "similar weights at the last step continue":
+        (Facts("use", ALIKE, optimizer="stepped", optimizer_steps=8), Action.CONTINUE, Reason.UNKNOWN_WEIGHTS, 8, 0),
+    "similar weights at the step of a version roll back to it":
+        (Facts("use", ALIKE, optimizer="stepped", optimizer_steps=4), Action.ROLL_BACK, Reason.UNKNOWN_WEIGHTS, 4, 4),
+    "state of step 0 starts a new run":
+        (Facts("use", Run(8, lineage="same"), loaded=Loaded(0, 0)), Action.START_NEW, Reason.OTHER_STATE, 0, 0),
+    "state without a count takes none from the run with resume never":
+        (Facts("use", NEWEST, loaded=UNCOUNTED, resume="never"), Action.START_NEW, Reason.OTHER_STATE, 0, 0),
+    "bare state adapts a run with another layout":
+        (Facts("use", Run(0), loaded=BARE, mismatch="layout"), Action.ADAPT, Reason.MISMATCH, 0, 0),
+    "whole state replaces moved shards":
+        (Facts("use", Run(8, shared=5), loaded=STATE, mismatch="layout", is_moved=True),
+         Action.RESTORE, Reason.OWN_STATE, 5, 0),
+    "partial state needs the moved shards":
+        (Facts("use", Run(8, shared=5), loaded=replace(STATE, is_partial=True), mismatch="layout", is_moved=True),
+         Action.ADAPT, Reason.MISMATCH, 0, 0),
+    "bare state of the last step with other values is restored":
+        (Facts("use", Run(5, Match.NEWEST, 5, frozenset({5})), loaded=BARE), Action.RESTORE, Reason.OWN_STATE, 5, 0),
+    "state is restored into a related run":
+        (Facts("use", Run(8, lineage="related"), loaded=STATE), Action.RESTORE, Reason.OWN_STATE, 5, 0),
+    "bare state before the step of the weights is of the run":
+        (Facts("use", replace(EARLIER, match_step=6), loaded=BARE), Action.RESTORE, Reason.OWN_STATE, 5, 0),
+    "bare state after the step of the weights is not of the run":
+        (Facts("use", replace(EARLIER, match_step=4), loaded=BARE), Action.START_NEW, Reason.OTHER_STATE, 5, 0),
+    "state with a header is not identified by later weights":
+        (Facts("use", NEWEST, loaded=STATE), Action.START_NEW, Reason.OTHER_STATE, 5, 0),
+    "similar bare state may be followed by its weights":
+        (Facts("use", ALIKE, loaded=BARE, may_load_weights=True), Action.RESTORE, Reason.PROBABLY_OWN_STATE, 5, 0),
+    "similar bare state of the last step is ruled out by the checksum":
+        (Facts("use", ALIKE, loaded=Loaded(8, 8), may_load_weights=True), Action.START_NEW, Reason.OTHER_STATE, 8, 0),
+    "similar bare state ahead of a run of step 1 is restored":
+        (Facts("use", Run(1, resembles=True), loaded=Loaded(2, 2), optimizer="fresh"),
+         Action.RESTORE, Reason.PROBABLY_OWN_STATE, 2, 0),
+    "similar bare state just older than the checksums is restored":
+        (Facts("use", Run(5 + CHECKSUM_STEPS, resembles=True), loaded=BARE),
+         Action.RESTORE, Reason.PROBABLY_OWN_STATE, 5, 0),
+    "state without a count and the initial weights start a new run":
+        (Facts("use", replace(GAPS, match=Match.INITIAL), loaded=UNCOUNTED),
+         Action.START_NEW, Reason.OTHER_STATE, 0, 0),
+    "state without a count takes the step of an optimizer that is ahead":
+        (Facts("use", ALIKE, loaded=UNCOUNTED, optimizer="stepped", optimizer_steps=9),
+         Action.RESTORE, Reason.PROBABLY_OWN_STATE, 9, 0),
+    "state without a count or an optimizer takes the step of the run":
+        (Facts("use", Run(8, values="same"), loaded=UNCOUNTED), Action.CONTINUE, Reason.OWN_STATE, 8, 0),
+    "newest values overrule the count of the optimizer":
+        (Facts("use", Run(8, values="same"), loaded=UNCOUNTED, optimizer_steps=9),
+         Action.CONTINUE, Reason.OWN_STATE, 8, 0),
 }  # fmt: skip
 
 
@@ -215,3 +302,43 @@ def test_a_state_resumes_the_run_that_shares_most_steps_with_it(current, archive
 def test_the_archived_run_with_the_best_evidence_comes_back():
     archived = (Run(8, lineage="related"), Run(8, lineage="same"), Run(8, lineage="same"))
     assert decide(Facts("use", Run(2), archived, loaded=STATE)).run == 1
+
+
+@pytest.mark.parametrize(
+    ("facts", "is_private", "is_identified", "starts_from_constructor"),
+    [
+        (Facts("use", CREATED), False, False, True),
+        (Facts("use", CREATED, is_loaded_late=True), False, False, False),
+        (Facts("use", Run(0, Match.NEWEST), mismatch="tensors"), True, False, True),
+        (Facts("use", FIRST), True, True, False),
+        (Facts("use", Run(1)), True, False, True),
+        (Facts("use", NEWEST, optimizer="fresh"), False, True, False),
+        (Facts("use", NEWEST, resume="never"), False, True, True),
+        (Facts("use", ALIKE, optimizer="stepped"), True, False, False),
+        (Facts("use", EARLIER, loaded=BARE), True, True, False),
+        (Facts("use", Run(8, match_step=5), loaded=BARE), True, False, False),
+    ],
+)
+def test_a_decision_waits_for_an_update_unless_it_is_asked_for_or_changes_nothing(
+    facts, is_private, is_identified, starts_from_constructor
+):
+    assert rules.is_private(facts, decide(facts)) == is_private
+    assert rules.is_identified(facts) == is_identified
+    assert rules.starts_from_constructor(facts, decide(facts)) == starts_from_constructor
+
+
+@pytest.mark.parametrize(
+    ("run", "has_other_name", "expected"),
+    [(UNKNOWN, True, True), (UNKNOWN, False, False), (ALIKE, True, False), (CREATED, True, False)],
+)
+def test_only_an_unrelated_state_of_another_name_is_an_import(run, has_other_name, expected):
+    facts = Facts("use", run, loaded=replace(STATE, has_other_name=has_other_name))
+    assert rules.is_import(facts, decide(facts)) == expected
+
+
+@pytest.mark.parametrize(("shared", "expected"), [(6, 3), (0, 0), (None, None)])
+def test_a_run_has_only_what_all_ranks_have_of_it(shared, expected):
+    best = Run(9, Match.NEWEST, 9, frozenset({4, 6}), lineage="same", values="same", shared=3, has_gaps=True)
+    worst = replace(EARLIER, lineage="related", values="rounded", shared=shared, excludes_gaps=True)
+    merged = replace(worst, versions=frozenset({4}), shared=expected, has_gaps=True)
+    assert rules.weakest([best, worst]) == rules.weakest([worst, best]) == merged

@@ -90,6 +90,31 @@ def test_a_warm_up_from_zero_and_a_late_first_update_start_from_the_first_weight
     assert found[0] == found[1]
 
 
+@pytest.mark.parametrize("before", [empty_step, trial_steps])
+@pytest.mark.parametrize("loads_optimizer", [True, False])
+def test_several_steps_before_the_first_update_resume_the_run(client, name, before, loads_optimizer):
+    """A script may update once in several steps. Only the weights that it has loaded identify the run."""
+
+    def train(training, count):
+        for _ in range(count):
+            trial_steps(training)
+            training.update()
+        return training
+
+    whole = train(Training("ModelEMA", client=client), 3)
+    checkpoint = checkpoint_of(train(Training("ModelEMA", name=name, client=client), 3))
+    again = Training("ModelEMA", name=name, client=client)
+    before(again)
+    again.model.load_state_dict(checkpoint[0])
+    again.steps = checkpoint[2]
+    if loads_optimizer:
+        again.optimizer.load_state_dict(checkpoint[1])
+    else:
+        whole.optimizer.param_groups[0]["momentum"] = again.optimizer.param_groups[0]["momentum"] = 0
+    with whole.ema, again.ema:
+        assert (train(again, 2).shown(), again.ema.updates) == (train(whole, 2).shown(), 5)
+
+
 class SetFromData(torch.nn.Module):
     """As ActNorm."""
 

@@ -31,8 +31,7 @@ PAST = pace.TRIAL_UPDATES + 7
 
 
 @need_gloo
-@pytest.mark.long
-@pytest.mark.parametrize("node_count", [1, 2])
+@pytest.mark.parametrize("node_count", [1, pytest.param(2, marks=pytest.mark.long)])
 def test_all_ranks_have_one_interval_and_none_waits_in_vain(device, tmp_path, node_count):
     with running_nodes(tmp_path) as nodes:
         run_ranks(None, [__file__, IMPORT_PATH, str(node_count)], nodes=nodes[:node_count])

@@ -223,8 +223,9 @@ def play_loads(way):
             publish_the_next_state(start)
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("way", [*WAYS, "rollbacks"])
+@pytest.mark.parametrize(
+    "way", [pytest.param(way, marks=[] if way == "ModelEMA" else pytest.mark.long) for way in (*WAYS, "rollbacks")]
+)
 def test_each_rank_reads_the_state_that_it_has_loaded(own_daemon, way):
     from ranks import need_gloo, run_ranks  # The ranks do not have the tests' helpers.
 

@@ -15,8 +15,6 @@ import pytest
 from conftest import WAIT_SECONDS
 from joined_runs import NAME, Cluster, fingerprint, tensors_in, weights_at
 
-pytestmark = pytest.mark.long
-
 POSTHOC = {"ema": "constant:decay=0.5", "a": "power:std=0.05,snapshot=2", "b": "power:std=0.1,snapshot=2"}
 
 
@@ -183,6 +181,7 @@ def test_an_archived_run_is_found_at_all_nodes_by_the_id_of_the_first(clusters, 
     assert [exported("-s", cluster.urls, "--run", first, *more) for more in ([], ["--best", "loss"])] == wanted
 
 
+@pytest.mark.long
 def test_a_node_that_lags_gives_the_newest_common_step(clusters, tool, exported):
     single, two = clusters(1, "single"), clusters(2)
     single.train(3)
@@ -330,6 +329,7 @@ def test_readers_say_what_is_open_unchecked_or_dropped(clusters, tool, exported)
 
 
 @pytest.mark.skipif(os.environ.get("BUILD", "release") != "release", reason="sanitizers need memory of their own")
+@pytest.mark.long
 def test_memory_does_not_grow_with_the_model(clusters, emactl, tmp_path):
     # A child starts with the peak of its parent, so a small process is put in between.
     meter = "import os, sys; print(os.wait4(os.spawnv(os.P_NOWAIT, sys.argv[1], sys.argv[1:]), 0)[2].ru_maxrss)"
@@ -361,6 +361,7 @@ def test_memory_does_not_grow_with_the_model(clusters, emactl, tmp_path):
     assert (found == np.arange(2)[:, None]).all()
 
 
+@pytest.mark.long
 def test_a_recipe_reads_across_shards_and_progress_is_shown(clusters, emactl, tmp_path):
     """The base has the transposed tensor, so that every chunk of the output needs all blocks of the input."""
     safetensors = pytest.importorskip("safetensors.numpy")
@@ -386,6 +387,7 @@ def test_a_recipe_reads_across_shards_and_progress_is_shown(clusters, emactl, tm
     assert len(reports) > 3
 
 
+@pytest.mark.long
 def test_exports_are_of_one_step_while_the_nodes_train(clusters, exported):
     cluster, ended = clusters(2), threading.Event()
 

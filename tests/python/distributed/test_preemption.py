@@ -210,8 +210,7 @@ def test_the_parallelism_changes(tmp_path, options):
     play(tmp_path, "local", [replace(one, options=options) for one in launches])
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("parallelism", ["fsdp", "ddp"])
+@pytest.mark.parametrize("parallelism", ["fsdp", pytest.param("ddp", marks=pytest.mark.long)])
 @pytest.mark.parametrize("between", [Launch("ac", 0, 8, experiment=1), Launch("ba", 4, 12, data={8: 1})])
 def test_a_state_brings_its_archived_run_back(tmp_path, parallelism, between):
     cluster, reference = Cluster(tmp_path / "job", "local"), Cluster(tmp_path / "reference", "home")
@@ -325,7 +324,6 @@ def test_without_a_state_or_a_common_step_a_new_ema_starts(tmp_path):
     assert cluster.read("export", "-o", tmp_path / "out.safetensors")[0]["step"] == 8
 
 
-@pytest.mark.long
 def test_shards_of_two_experiments_are_not_joined(tmp_path):
     cluster = Cluster(tmp_path, "local")
     cluster.launch(Launch("ab", 0, 8))

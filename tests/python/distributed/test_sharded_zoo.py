@@ -3,6 +3,7 @@
 As a program this file is one rank. EMAD_TEST_PLACE names the device of the models; by default it is the CPU.
 """
 
+import copy
 import os
 import sys
 import warnings
@@ -140,6 +141,15 @@ def follow_a_change(wrap, name, url):
     ema.close()
 
 
+def leave_out_a_teacher(name, url):
+    plain = torch.nn.Linear(4, 4)
+    plain.teacher_model = torch.nn.Linear(4, 4).requires_grad_(False)
+    model = torch.distributed.fsdp.fully_shard(copy.deepcopy(plain).to(PLACE))
+    with emad.torch.ModelEMA(model, name=name, url=url) as ema, emad.torch.ModelEMA(plain) as reference:
+        ema.update(model)
+        assert ema.state_dict()["ema"].keys() == reference.state_dict()["ema"].keys()
+
+
 def refuse_to_tune(name):
     model = torch.distributed.fsdp.fully_shard(zoo.build("frozen").to(PLACE))
     with warnings.catch_warnings(record=True) as heard, emad.torch.ModelEMA(model, name=name, posthoc=1) as ema:
@@ -153,7 +163,6 @@ def refuse_to_tune(name):
             client.tune(name, lambda _: 0, lower=True)
 
 
-@pytest.mark.long
 def test_sharded_models_are_read_and_followed(tmp_path, name):
     from conftest import IMPORT_PATH  # the ranks do not have all of the tests' helpers
     from nodes import running_nodes
@@ -182,6 +191,7 @@ if __name__ == "__main__":
             read_in_every_way(one, f"{prefix}/{one}", Path(sys.argv[3]), address)
         follow_a_change(torch.distributed.fsdp.fully_shard, f"{prefix}/changed", address)
         resume_and_cast(f"{prefix}/cast", address)
+        leave_out_a_teacher(f"{prefix}/taught", address)
     for one in ("ModelEMA", "AveragedModel", "ModelEmaV3", "EMA"):
         own = f"{sys.argv[2]}/{one}"
         load_checkpoints_with_and_without_extra_state(one, own, Path(sys.argv[3]), sys.argv[4])

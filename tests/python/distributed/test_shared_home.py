@@ -16,7 +16,7 @@ from requeued_rank import NAME, Launch
 
 safetensors = pytest.importorskip("safetensors.numpy")
 needs_fsdp2 = pytest.mark.skipif(not hasattr(requeued_rank, "init_device_mesh"), reason="needs FSDP2")
-pytestmark = [pytest.mark.long, need_gloo, needs_fsdp2, pytest.mark.filterwarnings("ignore::emad.MetricWarning")]
+pytestmark = [need_gloo, needs_fsdp2, pytest.mark.filterwarnings("ignore::emad.MetricWarning")]
 
 JOB = Launch("abc", 0, 16, saves=[16], scores={8: 1, 16: 2}, options={"posthoc": 4, "every": 4})
 ORDINARY = {"w": np.ones(3, np.float32)}
@@ -112,6 +112,7 @@ def advice_of_rerun(cluster, hosts):
     return text
 
 
+@pytest.mark.long
 def test_a_rerun_suggests_no_rollback_because_a_resume_restores_the_run(cluster, reference):
     assert commands_in(advice_of_rerun(cluster, "abc")) == []
     cluster.launch(Launch("abc", 16, 20, options=JOB.options))
@@ -119,6 +120,7 @@ def test_a_rerun_suggests_no_rollback_because_a_resume_restores_the_run(cluster,
         np.testing.assert_equal(values_of(client, best="loss"), values_of(reference, best="loss"))
 
 
+@pytest.mark.long
 def test_with_a_disk_on_each_node_the_suggested_rollbacks_restore_the_run(tmp_path, shell):  # noqa: F811
     shell.add_namesake(NAME)
     cluster = Cluster(tmp_path, "local")
@@ -181,10 +183,10 @@ def test_a_run_that_is_no_longer_sharded_is_read_and_removed_whole(cluster, refe
 @pytest.mark.parametrize(
     "hosts, options",
     [
-        ("cb", {"resume": "adapt", "former_urls": ["node://2"]}),
+        pytest.param("cb", {"resume": "adapt", "former_urls": ["node://2"]}, marks=pytest.mark.long),
         ("cb", {"resume": "adapt"}),
-        ("cb", {"resume": "must"}),
-        ("d", {"resume": "adapt"}),
+        pytest.param("cb", {"resume": "must"}, marks=pytest.mark.long),
+        pytest.param("d", {"resume": "adapt"}, marks=pytest.mark.long),
     ],
 )
 def test_without_a_state_a_smaller_job_takes_the_shards_of_the_nodes_that_have_left(cluster, hosts, options):
@@ -199,6 +201,7 @@ def test_without_a_state_a_smaller_job_takes_the_shards_of_the_nodes_that_have_l
             np.testing.assert_equal(values_of(client, **version), values_of(expected, **version))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("hosts, ranks_per_node", [("a", 2), ("ab", 1)])
 def test_a_first_job_that_loads_another_librarys_ema_misses_no_scores(login, hosts, ranks_per_node):
     launch = Launch(hosts, 100, 102, "ddp", ranks_per_node, script=requeued_rank.train_from_foreign_state)
@@ -207,6 +210,7 @@ def test_a_first_job_that_loads_another_librarys_ema_misses_no_scores(login, hos
         assert not [line for line in report["logged"] if "scores" in line]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("hosts", ["cba", "ba"])
 def test_posthoc_reaches_the_end_on_all_nodes(login, hosts):
     options = {"posthoc": 8}
@@ -260,6 +264,7 @@ def test_a_run_that_is_only_named_like_a_copy_stays(login):
     assert [row["model"] for row in rows_of(login, "list")] == [f"{NAME}+rank1"]
 
 
+@pytest.mark.long
 def test_the_other_runs_of_a_job_stay_in_the_directory_itself(login):
     reports = login.launch(Launch("ab", 0, 4, script=requeued_rank.train_several))
     assert [one["daemons"] for one in reports] == [1, 1]

@@ -82,7 +82,6 @@ def test_a_connection_may_break_at_any_byte_of_a_push(tmp_path, wire):
             check(daemon.url, "reference")
 
 
-@pytest.mark.long
 def test_a_daemon_may_die_in_the_middle_of_a_push(tmp_path):
     """Its segments survive it; what was acknowledged is averaged once, and what was not is sent again."""
     port = free_port()

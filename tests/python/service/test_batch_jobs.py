@@ -152,7 +152,6 @@ def test_a_watch_outlives_a_job_that_is_killed_before_its_first_checkpoint(node)
     assert (node.home / "seen2").exists()
 
 
-@long
 def test_the_page_shows_the_live_runs_of_all_jobs(node):
     def get(path, **headers):
         with urllib.request.urlopen(

@@ -1,5 +1,6 @@
 """nn.DataParallel on two GPUs, against the original classes. PyTorch's replicate() also runs on the CPU."""
 
+import contextlib
 import copy
 import importlib
 from concurrent.futures import ThreadPoolExecutor
@@ -14,6 +15,7 @@ import emad.torch
 import peers
 
 device = devices.device
+REPLICATION = importlib.import_module("torch.nn.parallel.replicate")
 ORIGINALS = {
     "AveragedModel": lambda: torch.optim.swa_utils.AveragedModel,
     "ModelEmaV3": peers.timm_class,
@@ -22,23 +24,28 @@ ORIGINALS = {
 OPTIONS = {"ModelEmaV3": {"decay": 0.99}, "EMA": {"update_every": 1, "update_after_step": 0}}
 
 
-def on_two_cpus(module, batch):
-    """As on GPUs, the first replica shares the module's tensors. The second gets float64, which mixes with no other."""
+def broadcast_by(send):
+    """Replaces NCCL's broadcast. As there, the first replica shares the module's tensors."""
 
     def broadcast(tensors, _devices, detach=False):
         first = [tensor.detach() if detach else tensor.view_as(tensor) for tensor in tensors]
-        return [first, [tensor.double() if tensor.is_floating_point() else tensor.clone() for tensor in first]]
+        return [first, list(map(send, first))]
 
-    replication = importlib.import_module("torch.nn.parallel.replicate")
-    with mock.patch.object(replication, "_broadcast_coalesced_reshape", broadcast):
-        replicas = replication.replicate(module, [0, 1], detach=not torch.is_grad_enabled())
+    return mock.patch.object(REPLICATION, "_broadcast_coalesced_reshape", broadcast)
+
+
+def on_two_cpus(module, batch):
+    """The second replica gets float64, which mixes with no other dtype, just as a device mixes with no other."""
+    with broadcast_by(lambda tensor: tensor.double() if tensor.is_floating_point() else tensor.clone()):
+        replicas = REPLICATION.replicate(module, [0, 1], detach=not torch.is_grad_enabled())
     with ThreadPoolExecutor(2) as threads:
         halves = threads.map(lambda replica, half: replica(half), replicas, (batch[:4], batch[4:].double()))
         return torch.cat([half.to(batch.dtype) for half in halves])
 
 
 def on_two_gpus(module, batch):
-    return torch.nn.DataParallel(module, [0, 1])(batch)
+    with broadcast_by(lambda tensor: tensor.cuda(1)) if devices.KIND == "emulated" else contextlib.nullcontext():
+        return torch.nn.DataParallel(module, [0, 1])(batch)
 
 
 class Task(torch.nn.Module):
@@ -54,7 +61,7 @@ class Task(torch.nn.Module):
 def job(kind, call, net, is_held, **options):
     """Returns the outputs of three calls, with an update before each, and the EMA's final state."""
     task = Task(copy.deepcopy(net), lambda net: kind(net, **OPTIONS.get(kind.__name__, {}), **options))
-    ema, outputs, weight = task.ema, [], net[0].weight
+    ema, outputs, weight = task.to(net[0].weight.device).ema, [], net[0].weight
     for step in range(3):
         with torch.no_grad():
             task.net[0].weight.mul_(1.3)

@@ -1,6 +1,7 @@
 """emad.torch.EMAModel against diffusers' class, in the ways that diffusers' examples use it."""
 
 import signal
+import warnings
 
 import emad
 import emad.torch
@@ -133,3 +134,27 @@ def test_a_training_with_accelerate_is_killed_and_resumed(run_python, run, name,
         diffusers.UNet2DModel.from_pretrained(tmp_path / path) for path in ("out", "original/checkpoint-8/unet_ema")
     )
     assert all(map(torch.equal, exported.parameters(), expected.parameters()))
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize(
+    ("build", "is_named"),
+    [
+        (None, False),
+        (lambda _: 1 / 0, False),
+        (lambda config: (config, {}), False),
+        (lambda config: warnings.warn("deprecated") or torch.nn.Linear(**config), hasattr(torch.device, "__enter__")),
+    ],
+    ids=["missing", "raises", "no module", "warns"],
+)
+def test_any_model_cls_is_accepted(client, name, build, is_named):
+    model = torch.nn.Linear(2, 2)
+    kind = type("Net", (), {"from_config": build} if build else {})
+    given = {"model_cls": kind, "model_config": {"in_features": 2, "out_features": 2}}
+    theirs = peers.diffusers_class()(model.parameters(), **given)
+    with emad.torch.EMAModel(model.parameters(), client=client, name=name, **given) as ours:
+        for ema in (ours, theirs) * 3:
+            ema.step(model.parameters())
+        assert_equal(ours, theirs)
+    with client.view(name) as view:
+        assert set(view.state_dict()) == ({"weight", "bias"} if is_named else {"param.0", "param.1"})

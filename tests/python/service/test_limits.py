@@ -103,7 +103,7 @@ def test_models_for_which_too_few_files_may_be_open_at_once_are_served_one_after
         for name in NAMES:
             assert client.show(name)["step"] == 1
         # While as many models as fit are in use, whoever asks for another hears why it stays on disk.
-        with pytest.raises(emad.LimitError, match="is on disk.*open files is too low.*is 256. Raise.*LimitNOFILE="):
+        with pytest.raises(emad.LimitError, match="is on disk.*open files is too low.*is 256.*LimitNOFILE=.*limits.conf"):
             for name in NAMES:
                 client.checkpoint(name)  # a view alone would be served from the file
                 views.enter_context(client.view(name, "ema"))
@@ -114,6 +114,11 @@ def test_models_for_which_too_few_files_may_be_open_at_once_are_served_one_after
         models_make(client, [left["model"]])
         assert client.status()["left_on_disk"] == []
     assert process.stop() == 0
+    process.start(under=limited("nofile", 1024))  # With a higher limit, as advised, all fit at once.
+    with emad.Client(process.url, timeout=WAIT_SECONDS) as client, ExitStack() as views:
+        for name in NAMES:
+            client.checkpoint(name)
+            views.enter_context(client.view(name, "ema"))
 
 
 @pytest.mark.long

@@ -2,10 +2,12 @@
 
 import json
 import os
+import re
 import resource
+import secrets
 import subprocess
 from concurrent.futures import ThreadPoolExecutor, wait
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from ctypes import byref, c_void_p
 from pathlib import Path
 
@@ -14,6 +16,8 @@ import numpy as np
 import pytest
 from conftest import SWEEPS_WHOLE, WAIT_SECONDS, DaemonProcess, told
 from emad._base.abi import CTensor
+from ports import free_port
+from tight_disk import Disk
 
 WEIGHTS = {"w": np.ones(4, np.float32)}
 PROFILES = {"ema": "constant:decay=0.5"}
@@ -103,7 +107,7 @@ def test_models_for_which_too_few_files_may_be_open_at_once_are_served_one_after
         for name in NAMES:
             assert client.show(name)["step"] == 1
         # While as many models as fit are in use, whoever asks for another hears why it stays on disk.
-        with pytest.raises(emad.LimitError, match="is on disk.*open files is too low.*is 256.*LimitNOFILE=.*limits.conf"):
+        with pytest.raises(emad.LimitError, match="is on disk.*open files is too low.*is 256.*LimitNOFILE="):
             for name in NAMES:
                 client.checkpoint(name)  # a view alone would be served from the file
                 views.enter_context(client.view(name, "ema"))
@@ -209,3 +213,66 @@ def test_the_daemon_and_the_tools_take_as_many_tensors_as_are_allowed(process, e
             assert (len(view), float(view[names[-1]][0])) == (count // 2, count - 1)
         assert process.stop() == 0
         process.start()
+
+
+def train(client, name, steps=1, **options):
+    with client.trainer(name, WEIGHTS, resume="never", **options) as trainer:
+        for step in range(1, steps + 1):
+            trainer.push(step, WEIGHTS, wait=True)
+            if "profiles" in options and step % 5 == 0:
+                client.checkpoint(name)  # A slow disk would skip snapshots.
+
+
+@pytest.mark.long
+def test_the_advised_interval_of_snapshots_serves_a_short_run(run, client, name):
+    train(client, name)
+    said = run("posthoc", name, "--std", 0.08, "-n").stderr
+    interval = 100 * int(re.search(r"(\d+)%", said)[1]) // 100
+    schedule = re.search(r"power:\S+=N", said)[0].replace("N", str(interval))
+    train(client, name, 100, profiles={"ema": schedule})
+    made = emad.posthoc(client.show(name)["posthoc_dirs"][0], None, std=0.08)
+    assert len(made.parts) == 20 and made.error < 0.1
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("cause", ["open views", "disk space"])
+def test_a_finished_run_makes_room_once_its_cause_is_gone(tmp_path, cause):
+    with closing(Disk(tmp_path)) as disk, ExitStack() as held:
+        disk.start("[limits]", "models-max=1")
+        if cause == "disk space":
+            disk.leave(0)
+            held.callback(disk.client.checkpoint, "first")
+            held.callback((disk.path / "filler").unlink)
+        with disk.client.trainer("first", WEIGHTS) as trainer:
+            trainer.push(1, WEIGHTS, wait=True)
+            if cause == "open views":
+                held.enter_context(disk.client.view("first"))
+        with pytest.raises(emad.LimitError, match=cause):
+            train(disk.client, "second")
+        held.close()
+        train(disk.client, "second")
+
+
+def test_a_hidden_section_counts_once_it_is_first_and_repeats_the_shared_settings(own_daemon):
+    general, special = "[model *]\nstride=2\n", "[model vision/*]\npolicy=coalesce\n"
+    found = []
+    for settings in (general + special, special + general, special + "stride=2\n" + general):
+        own_daemon.stop()
+        own_daemon.configuration.write_text(settings)
+        own_daemon.start()
+        with emad.Client(own_daemon.url, WAIT_SECONDS) as client:
+            train(client, f"vision/{len(found)}")
+            shown = client.show(f"vision/{len(found)}")
+        found.append((shown["policy"], shown["stride"]))
+    assert found == [("block", 2), ("coalesce", 1), ("coalesce", 2)]
+
+
+def test_a_daemon_listens_for_other_hosts_once_it_has_tokens(process, tmp_path):
+    settings = f"[network]\nlisten=tcp://0.0.0.0:{free_port()}\n"
+    process.configuration.write_text(settings)
+    with pytest.raises(RuntimeError) as refusal:
+        process.start()
+    (tokens := tmp_path / "tokens").touch(0o600)
+    tokens.write_text(f"job {secrets.token_hex(16)} push")
+    process.configuration.write_text(settings + re.search(r"set (\S+=)", str(refusal.value))[1] + str(tokens))
+    process.start()

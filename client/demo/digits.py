@@ -179,7 +179,9 @@ def main() -> None:
     (_, labels), _ = digits()
     epoch_steps = -(-len(labels) // BATCH)
     print(f"Training with {sys.executable} for about a minute. A second process reports the test accuracy:", flush=True)
-    with tempfile.TemporaryDirectory(prefix="emad-demo-") as directory, daemon_running(Path(directory)) as url:
+    parent = "/tmp" if len(tempfile.gettempdir()) > 70 else None  # a batch job's TMPDIR may be too long for sockets
+    temporary = tempfile.TemporaryDirectory(prefix="emad-demo-", dir=parent)
+    with temporary as directory, daemon_running(Path(directory)) as url:
         with contextlib.closing(Scripts(url)) as scripts:
             results = run(scripts, arguments.epochs, epoch_steps, Path(directory, "last.pt"))
         with emad.Client(url) as client:

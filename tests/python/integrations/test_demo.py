@@ -9,9 +9,10 @@ import pytest
 from conftest import BUILD, ROOT
 
 
-def test_the_demo_resumes_after_the_kill(tmp_path):
+def test_the_demo_resumes_after_the_kill(tmp_path, tmp_path_factory, monkeypatch):
     pytest.importorskip("sklearn")
     pytest.importorskip("matplotlib")
+    monkeypatch.setenv("TMPDIR", str(tmp_path_factory.mktemp("as-long-as-in-some-batch-jobs-" * 3)))
     command = [sys.executable, ROOT / "client/demo/digits.py", "--epochs", "3", "--output", tmp_path]
     done = subprocess.run(
         command, env={"EMAD_DAEMON": str(BUILD / "emad"), **os.environ}, check=False, capture_output=True, text=True

@@ -26,6 +26,7 @@ import tempfile
 import threading
 import time
 
+from python.support import account
 from python.support.pidfd import pidfd_open
 from python.support.warm_python import servers, warm_python
 
@@ -301,4 +302,6 @@ def main():
 
 
 if __name__ == "__main__":
+    if not account.is_isolated():
+        account.restart_isolated(*sys.argv)
     sys.exit(main())

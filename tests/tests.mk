@@ -172,6 +172,8 @@ python_needs := $(B)/tests/integration/emad_scarce
 
 # The thread sanitizer wants addresses where it expects them.
 fixed_addresses_tsan := setarch -R
+# The variables that follow it reach the tests, and those of the account do not.
+isolated = $(or $(PYTHON),python3) -E tests/python/support/account.py env
 # A fork takes longer than most unit tests: those that need one say so.
 test_environment = EMAD_TEST_BASE_SEED=$(EMAD_TEST_BASE_SEED) CK_FORK=no $(tree_environment) \
 	ASAN_OPTIONS=detect_stack_use_after_return=1 \
@@ -184,7 +186,7 @@ environment_bindings_asan = LD_PRELOAD="$$($(CC) -print-file-name=libasan.so) $$
 
 tests-build: $(products) $(foreach s,$(SUITES),$($(s)_needs))
 tests-run: tests-build
-	@$(test_environment) $(environment_$(SUITES)_$(BUILD)) $(fixed_addresses_$(BUILD)) \
+	@$(isolated) $(test_environment) $(environment_$(SUITES)_$(BUILD)) $(fixed_addresses_$(BUILD)) \
 		$(or $(PYTHON),python3) tests/run.py --jobs $(JOBS) $(foreach s,$(SUITES),$($(s)_jobs))
 
 # Installs the packages of these purposes; those that only root can use, for root alone.

@@ -1,6 +1,6 @@
 """Fixtures: one real daemon for the session in a directory of its own, and clients of it.
 
-EMAD_DAEMON names the program, EMAD_LIBRARY the library; without them those of build/$BUILD are used.
+The programs are those of build/$BUILD. support/account.py decides which variables the tests inherit.
 """
 
 import faulthandler
@@ -40,6 +40,7 @@ sys.path[:0] = [str(PACKAGE), *FOLDERS]
 os.environ.setdefault("PYTHONPATH", str(PACKAGE))  # for the programs that tests start
 os.environ.setdefault("OMP_NUM_THREADS", "1")  # the models are small, and torch's threads wait busily for each other
 
+import account
 import emad
 from emad._base import restarts
 from pidfd import pidfd_open
@@ -53,6 +54,12 @@ cpu_count = emad._library.cpu_count  # the machine's own
 
 
 def pytest_configure(config):
+    # The tests of the service run as a user whom they have made, with the programs that they have installed.
+    if not account.is_isolated() and not SERVICE:
+        capture = config.pluginmanager.getplugin("capturemanager")
+        if capture:
+            capture.stop_global_capturing()  # gives the terminal back
+        account.restart_isolated("-m", "pytest", *config.invocation_params.args)
     # Many tests need a background copy, and so an idle CPU, whatever the machine has. ema/test_idle_cpu.py takes it
     # away. The benchmarks import this file too, and must count the real CPUs.
     emad._library.cpu_count = lambda: sys.maxsize

@@ -13,6 +13,7 @@ import sys
 from pathlib import Path
 
 import machine
+from account import download_variables
 from certificates import Authority
 from pages import examples, missing_output, program, quoted
 from ports import free_port
@@ -220,10 +221,11 @@ def a_local_and_a_remote_node_share_the_service(host):
 
 def alice_passes(host, environment, *tests):
     """Runs tests with an interpreter of tests/setup.sh. None of them may be skipped."""
-    interpreter = subprocess.check_output([f"{machine.ROOT}/tests/setup.sh", environment], text=True).strip()
-    for_downloads = [name for name in os.environ if re.search(r"(?i)^HF_HUB_|^SSL_CERT_|_proxy$", name)]
+    outer = os.environ | download_variables()
+    interpreter = subprocess.check_output([f"{machine.ROOT}/tests/setup.sh", environment], env=outer, text=True).strip()
+    for_downloads = [name for name in outer if re.search(r"(?i)^HF_HUB_|^SSL_CERT_|_proxy$", name)]
     command = [
-        *(f"{name}={os.environ[name]}" for name in for_downloads),
+        *(f"{name}={outer[name]}" for name in for_downloads),
         *("EMAD_TEST_SERVICE=1", "EMAD_TEST_HUB=1", "EMACTL=/usr/local/bin/emactl", f"BUILD={machine.BUILD}"),
         *(interpreter, "-m", "pytest", "-q", "-rs", "-p", "no:cacheprovider", f"--rootdir={machine.ROOT}"),
         *(f"{machine.ROOT}/tests/python/{test}" for test in tests),

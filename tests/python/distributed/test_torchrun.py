@@ -8,7 +8,7 @@ import re
 import shutil
 import signal
 import subprocess
-from getpass import getuser
+from pwd import getpwuid
 
 import emad
 import pytest
@@ -86,7 +86,7 @@ def listening(tmp_path):
     certificate, key = Authority(tmp_path / "authority").sign("daemon")
     (tmp_path / "ca.crt").write_bytes((tmp_path / "authority" / "ca.crt").read_bytes())
     (tmp_path / "trainer.token").write_text("t" * 32)
-    (tmp_path / "tokens").write_text(f"trainer {'t' * 32} push user={getuser()}\n")
+    (tmp_path / "tokens").write_text(f"trainer {'t' * 32} push user={getpwuid(os.geteuid()).pw_name}\n")
     for secret in ("trainer.token", "tokens"):
         (tmp_path / secret).chmod(0o600)
     port = free_port()

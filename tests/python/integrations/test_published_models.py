@@ -7,9 +7,11 @@ import subprocess
 import sys
 
 import pytest
+from account import download_variables
 
 if not os.environ.get("EMAD_TEST_HUB"):
     pytest.skip("downloads models: run 'make check-hub'", allow_module_level=True)
+os.environ.update(download_variables())  # huggingface_hub reads them when it is imported
 
 import huggingface_hub
 import torch

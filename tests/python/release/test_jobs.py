@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import getpass
 import json
 import os
+import pwd
 import re
 import shlex
 import shutil
@@ -39,8 +39,9 @@ def job(tmp_path: Path) -> dict[str, str]:
     """What Slurm tells its prolog. The user's home is a folder of the test's."""
     programs = tmp_path / "bin"
     programs.mkdir()
+    user = pwd.getpwuid(os.geteuid()).pw_name
     stand_ins = {
-        "getent": f"echo {getpass.getuser()}:x:0:0::{tmp_path}/home:/bin/sh",
+        "getent": f"echo {user}:x:0:0::{tmp_path}/home:/bin/sh",
         "scontrol": '[ "$1 $2" = "show hostnames" ] && printf "%s\\n" $3',
         "srun": 'exec "$@"',
     }
@@ -48,7 +49,7 @@ def job(tmp_path: Path) -> dict[str, str]:
         (programs / name).write_text(f"#!/bin/sh\n{line}\n")
         (programs / name).chmod(0o755)
     return {
-        "PATH": f"{programs}:{BUILD}:/usr/bin:/bin", "SLURM_JOB_ID": str(os.getpid()), "SLURM_JOB_USER": getpass.getuser(),
+        "PATH": f"{programs}:{BUILD}:/usr/bin:/bin", "SLURM_JOB_ID": str(os.getpid()), "SLURM_JOB_USER": user,
         "EMAD_JOBS": str(tmp_path / "jobs"),
     }  # fmt: skip
 

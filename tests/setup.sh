@@ -9,6 +9,7 @@
 #   tests/setup.sh demo         all that the demo needs, with any PyTorch that is there; prints the interpreter's path
 #   tests/setup.sh frameworks   the same with the frameworks that people train with, for `make check-integrations`
 #   tests/setup.sh stacks       the same with torchtitan and megatron-core, for `make check-stacks`
+#   tests/setup.sh coverage     the same with gcovr, and with coverage.py in every process, for `make coverage`
 #   tests/setup.sh newest       a newer Python with the newest PyTorch, stacks and frameworks, for `make check-newest`
 #   tests/setup.sh cuda         an interpreter with PyTorch's CUDA build, for `make check-cuda`; prints its path
 #   tests/setup.sh torch 2.3    an interpreter with an older PyTorch from conda-forge, for `make check-versions`
@@ -27,9 +28,9 @@ requirements=(torch==2.13.0 safetensors numpy scikit-learn pytest matplotlib)
 # Checkers of Python, each of one version, so that everybody hears the same.
 checkers=(ruff==0.17.8 mypy==2.5.0)
 
-# Other libraries' averages, which tests compare with, and a parser of metrics; without them those tests are skipped.
+# Other libraries' averages, which tests compare with, a parser of metrics, and parallel pytest; without them those tests are skipped.
 # Their own requirements are left out: torch is there, and the tests take from timm the one file that needs nothing else.
-peers=(torch-ema==0.3 ema-pytorch==0.8.3 timm==1.0.31 prometheus-client)
+peers=(torch-ema==0.3 ema-pytorch==0.8.3 timm==1.0.31 prometheus-client pytest-xdist==3.9.0 execnet==2.1.2)
 
 # Frameworks that the package has callbacks for, a harness that evaluates exported averages, and a logger. They have an environment of
 # their own, upon that of the interpreter.
@@ -58,6 +59,8 @@ stacks=(torchtitan==0.3.0 megatron-core==0.16.1)
 stacks_need=(torchdata==0.11.0 datasets==5.2.0 tokenizers==1.0.1 tyro==1.0.17 tensorboard==2.22.0 einops==0.8.2
 	spmd_types==0.2.3 torch_checkpointing==0.1.1 psutil==7.2.2)
 stacks_venv=build/stacks
+coverage_tools=(coverage==7.18.1 gcovr==8.9)
+coverage_venv=build/coverage/python
 # The newest releases need a newer Python than Debian 12's. Only PyPI has that PyTorch, as a build for CUDA that runs on a CPU too.
 newest_python='python 3.12.*'
 newest=(torch==2.16.0 lightning==2.6.6 transformers==5.27.1 accelerate==1.16.0 peft==0.22.0 trl==1.20.0 tensorboard==2.22.0
@@ -397,6 +400,23 @@ stacks() {
 	echo "$PWD/$stacks_venv/bin/python"
 }
 
+coverage() {
+	local base wanted
+	base=$(python)
+	wanted="$PWD $base ${coverage_tools[*]}"
+	if [ "$(cat "$coverage_venv/complete" 2>/dev/null)" != "$wanted" ]; then
+		say "installing ${coverage_tools[*]} into $coverage_venv"
+		venv_upon "$base" "$coverage_venv"
+		"$coverage_venv/bin/python" -m pip -q install "${coverage_tools[@]}" >&2 </dev/null
+		# Some tests start Python without any of their variables, so the interpreter sets those of coverage.py itself.
+		echo "import os, coverage; os.environ.update(COVERAGE_ROOT='$PWD'," \
+			"COVERAGE_PROCESS_START='$PWD/tests/coverage/coverage.ini'); coverage.process_startup()" \
+			>"$(echo "$coverage_venv"/lib/*/site-packages)/measure.pth"
+		echo "$wanted" >"$coverage_venv/complete"
+	fi
+	echo "$PWD/$coverage_venv/bin/python"
+}
+
 cuda() {
 	local alone=("$sharder" "${peers[@]}" "${originals[0]}") install=("$cuda_venv/bin/python" -m pip -q install --no-compile)
 	if [ "$(cat "$cuda_venv/complete" 2>/dev/null)" != "${cuda_requirements[*]} ${alone[*]}" ]; then
@@ -527,8 +547,8 @@ demo() {
 }
 
 case ${1-} in
-'') die "usage: tests/setup.sh PURPOSE... | list PURPOSE | python | demo | frameworks | stacks | newest | cuda | torch VERSION | transformers VERSION | gcc VERSION" ;;
-python | demo | frameworks | stacks | newest | cuda) "$1" ;;
+'') die "usage: tests/setup.sh PURPOSE... | list PURPOSE | python | demo | frameworks | stacks | coverage | newest | cuda | torch VERSION | transformers VERSION | gcc VERSION" ;;
+python | demo | frameworks | stacks | coverage | newest | cuda) "$1" ;;
 torch) older_torch "$2" ;;
 transformers) older_transformers "$2" ;;
 gcc) other_gcc "$2" ;;

@@ -218,6 +218,13 @@ check-integration: ## Quick tests: the C tests with real processes
 check-python: ## Quick tests: the tests of the Python package
 	$(call set_up,,web network browser)
 	$(call run_with_python,python)
+coverage: ## Quick tests: shows which lines `make check` does not run, as a table and as pages in build/coverage/report
+	$(call set_up,,web network browser)
+	@[ ! -d build/coverage ] || { find build/coverage -name '*.gcda' -delete && rm -rf build/coverage/report; }
+	+@PYTHON=$$(tests/setup.sh coverage) && export PYTHON && { \
+		$(inner) tests-run BUILD=coverage SUITES='python integration unit replay' EMAD_TEST_WITHOUT=long,slowest || \
+		echo "Measuring can make tests fail that pass in 'make check'. Their lines count all the same."; \
+	} && $$PYTHON tests/coverage/report.py
 check-debian-python: ## Compatibility tests: the tests that use PyTorch, and the demo, with Debian's older PyTorch
 	@tests/setup.sh python-debian
 	+@$(inner) check-python PYTHON=/usr/bin/python3 USES=torch

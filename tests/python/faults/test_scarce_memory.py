@@ -227,7 +227,7 @@ class Attempt:
             self.expect(self.sentences and self.sentences[-1] not in MUTE, "does not say what could not be done")
 
 
-PROGRAMS = (["release/emad_scarce_all", "asan/emad_scarce"] if SWEEPS_WHOLE else []) + ["release/emad_scarce"]
+PROGRAMS = (["release/emad_scarce_all", "asan/emad_scarce"] if SWEEPS_WHOLE else []) + [f"{BUILD.name}/emad_scarce"]
 
 
 @pytest.fixture

@@ -116,7 +116,8 @@ def begin(client: socket.socket) -> list[str]:
 
 
 def leave() -> None:
-    if has_succeeded:
+    # gcov and coverage.py write their counts at the ordinary end.
+    if has_succeeded and os.environ.get("BUILD") != "coverage":
         sys.stdout.flush()
         sys.stderr.flush()
         os._exit(0)

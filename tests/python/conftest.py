@@ -4,6 +4,7 @@ The programs are those of build/$BUILD. support/account.py decides which variabl
 """
 
 import faulthandler
+import gc
 import http.client
 import json
 import os
@@ -128,6 +129,9 @@ class SharedFile(pytest.Module):
         items = list(self.session.genitems(self))
         self.config.hook.pytest_collection_modifyitems(session=self.session, config=self.config, items=items)
         self.session.testscollected += len(items)
+        # Each full collection, and each search of the heap, would otherwise walk all that has been imported.
+        gc.collect()
+        gc.freeze()
         return items
 
 

@@ -307,8 +307,10 @@ def test_a_job_that_only_reads_changes_no_file(tmp_path, hosts):
             np.testing.assert_equal([one[key] for one in reports], [one[key] for one in expected])
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("hosts, resume", [("ab", None), ("ab", "must"), ("ba", "auto")])
+@pytest.mark.parametrize(
+    "hosts, resume",
+    [("ab", None), *(pytest.param(*row, marks=pytest.mark.long) for row in (("ab", "must"), ("ba", "auto")))],
+)
 def test_without_a_state_the_nodes_roll_back_to_their_common_step(tmp_path, hosts, resume):
     written = {16: [0], 24: [1], 32: [0], 40: [1]}
     resumed = Launch(hosts, 8, 16, loads_ema=False, options={"resume": resume})

@@ -143,11 +143,15 @@ def follow_a_change(wrap, name, url):
 
 def leave_out_a_teacher(name, url):
     plain = torch.nn.Linear(4, 4)
-    plain.teacher_model = torch.nn.Linear(4, 4).requires_grad_(False)
+    plain.teacher_model = torch.nn.BatchNorm1d(4).requires_grad_(False)
     model = torch.distributed.fsdp.fully_shard(copy.deepcopy(plain).to(PLACE))
     with emad.torch.ModelEMA(model, name=name, url=url) as ema, emad.torch.ModelEMA(plain) as reference:
         ema.update(model)
-        assert ema.state_dict()["ema"].keys() == reference.state_dict()["ema"].keys()
+        reference.update(plain)
+        state = ema.state_dict()
+        with pytest.warns(emad.ResumeWarning):  # A distributed checkpoint drops `_metadata`, and the teacher with it.
+            ema.load_state_dict({**state, "ema": dict(state["ema"])})
+        assert_same("teacher", unsharded(ema.state_dict()["ema"]), reference.state_dict()["ema"])
 
 
 def refuse_to_tune(name):

@@ -4,7 +4,7 @@ import pytest
 from nodes import HERE, running_nodes
 from ranks import need_dcp, need_gloo, run_ranks
 
-pytestmark = [need_gloo, pytest.mark.long]
+pytestmark = need_gloo
 
 JOB = """
 import copy, sys, time, warnings
@@ -157,21 +157,27 @@ except emad.Error as error:
 dist.destroy_process_group()
 """
 
-LAYOUTS = ["replicas", *(pytest.param(layout, marks=need_dcp) for layout in ("shards", "mixed", "flat"))]
+LAYOUTS = [
+    pytest.param("replicas", marks=pytest.mark.long),
+    pytest.param("shards", marks=need_dcp),
+    *(pytest.param(layout, marks=[need_dcp, pytest.mark.long]) for layout in ("mixed", "flat")),
+]
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
-@pytest.mark.parametrize("node_count", [1, 2])
+@pytest.mark.parametrize("node_count", [pytest.param(1, marks=pytest.mark.long), 2])
 def test_all_ranks_read_the_loaded_state_and_others_the_run(tmp_path, layout, node_count):
     with running_nodes(tmp_path, (HERE,) * node_count) as nodes:
         run_ranks(None, ["-c", JOB + EVALUATIONS, "net", layout, tmp_path, str(node_count)], nodes=nodes)
 
 
+@pytest.mark.long
 def test_replicas_read_what_rank_0_alone_has_loaded(own_daemon, tmp_path):
     run_ranks(own_daemon, ["-c", JOB + RANK_0_LOADS, "net", "replicas", tmp_path, "1"])
 
 
 @need_dcp
+@pytest.mark.long
 def test_ranks_that_come_to_different_exchanges_raise(own_daemon, tmp_path):
     said = run_ranks(own_daemon, ["-c", JOB + OUT_OF_STEP, "net", "shards", tmp_path, "1"])
     assert all("refused:" in one and "'another'" in one for one in said), said

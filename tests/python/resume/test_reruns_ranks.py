@@ -6,7 +6,7 @@ from conftest import WAIT_SECONDS
 from nodes import HERE, running_nodes
 from ranks import need_dcp, need_gloo, run_ranks
 
-pytestmark = [need_gloo, pytest.mark.long]
+pytestmark = need_gloo
 
 PROGRAM = """
 import copy, gc, os, sys, time, warnings
@@ -183,9 +183,9 @@ os._exit(0)  # the daemons have to restore the run
 
 
 @pytest.mark.parametrize(
-    "layout", ["replicas", pytest.param("shards", marks=need_dcp), pytest.param("flat", marks=need_dcp)]
+    "layout", ["replicas", *(pytest.param(one, marks=[need_dcp, pytest.mark.long]) for one in ("shards", "flat"))]
 )
-@pytest.mark.parametrize("node_count", [1, 2])
+@pytest.mark.parametrize("node_count", [pytest.param(1, marks=pytest.mark.long), 2])
 def test_all_ranks_have_the_script_s_own_ema(tmp_path, name, layout, node_count):
     with running_nodes(tmp_path, [HERE] * node_count) as nodes:
         run_ranks(nodes[0], ["-c", PROGRAM, name, layout, tmp_path, str(node_count)], nodes=nodes)
@@ -231,5 +231,6 @@ dist.destroy_process_group()
 """
 
 
+@pytest.mark.long
 def test_a_frozen_pipeline_stage_starts_from_the_checkpoint_that_the_others_resume(daemon, name):
     run_ranks(daemon, ["-c", FROZEN_STAGE, name])

@@ -116,6 +116,16 @@ def test_the_given_module_holds_the_ema_and_follows_modes_and_dtypes(client, nam
         assert later.double().train(False).ema_model[0].weight.dtype == torch.float64 and not later.ema_model.training
 
 
+def test_a_lazy_ema_may_be_started_with_a_module_of_its_own(client, name):
+    theirs = peers.ema_pytorch_class()(zoo.build("batch-norm"), lazy_init_ema=True, **EARLY)
+    with emad.torch.EMA(zoo.build("batch-norm"), lazy_init_ema=True, client=client, name=name, **EARLY) as ours:
+        for ema in ours, theirs:
+            assert ema.ema_model is None
+            ema.init_ema(given := zoo.build("batch-norm", seed=5))
+            assert trained(None, 7, ema=ema).ema_model is given
+        assert_same(ours.state_dict(), theirs.state_dict())
+
+
 def test_what_cannot_be_done_is_refused(client, name):
     with emad.torch.EMA(zoo.build("tied"), client=client, name=name) as ema:
         with pytest.raises(AttributeError, match="beta"):

@@ -5,13 +5,14 @@ A row of ARGUMENTS constructs both classes. Both then get the calls of CALLS, wi
 
 import contextlib
 import copy
+import inspect
 import json
 from pathlib import Path
 
 import emad.torch
 import pytest
 import torch
-from ema_classes import plain
+from ema_classes import Training, plain
 from models import change
 from test_random_scripts import CLASSES, floats_of, frozen_heap, through_a_file
 from torch.optim import swa_utils
@@ -47,15 +48,16 @@ def replace_ema_model(ema, _):
     ema.ema_model = other
 
 
-def load_with(strict=True, without=(), **changes):
+def load_with(without=(), options=(), **changes):
     """Loads the EMA's own state with other values."""
 
     def load(ema, _):
         state = {key: one for key, one in through_a_file(ema.state_dict()).items() if key not in without}
-        for value in state.get("shadow_params", state.values()):
+        averages = [one for key, one in state.items() if not key.startswith("online_model.")]
+        for value in state.get("shadow_params", averages):
             if torch.is_tensor(value) and value.is_floating_point():
                 value.mul_(0.75)
-        return ema.load_state_dict({**state, **changes}, **({} if strict else {"strict": False}))
+        return ema.load_state_dict({**state, **changes}, **dict(options))
 
     return load
 
@@ -83,6 +85,8 @@ def within_swap(ema, model):
         return plain([floats_of(model), ema.collected_params])
 
 
+LENIENT = {"strict": False}
+ASSIGNING = {"assign": True} if "assign" in inspect.signature(torch.nn.Module.load_state_dict).parameters else {}
 ONES = [torch.ones_like(one) for one in new_model().parameters()]
 CALLS = {
     "ModelEMA": [lambda ema, _: [ema.decay(count) for count in (0, 1, 9)], assign(updates=0), assign(updates=1)],
@@ -91,15 +95,16 @@ CALLS = {
         lambda ema, _: ema.n_averaged.fill_(1),
         lambda ema, _: ema.n_averaged.zero_(),
         load_with(n_averaged=torch.tensor(1)),
-        load_with(strict=False, without=["module.0.bias"], surplus=torch.ones(1)),
+        load_with(options=LENIENT, without=["module.0.bias"], surplus=torch.ones(1)),
         load_with(n_averaged=torch.tensor(0)),
+        load_with(options=ASSIGNING),
     ],
     "ModelEmaV3": [
         lambda ema, _: [ema.get_decay(step) for step in (None, *range(6), 1000)],
         lambda ema, _: (output_of(ema)[0], ema.module.training),
         lambda ema, model: [ema.update(model, step) for step in (0, 1, 2, 3, 4, 9)],
         lambda ema, _: ema.set(new_model(1)),
-        load_with(strict=False, without=["module.0.bias"]),
+        load_with(options=LENIENT, without=["module.0.bias"]),
     ],
     "EMA": [
         lambda ema, _: (output_of(ema.forward_eval), ema.ema_model.training, ema.restore_ema_model_device()),
@@ -113,8 +118,9 @@ CALLS = {
         lambda ema, _: setattr(ema, "is_frozen", ema.beta == 1),
         lambda ema, _: ema.step.fill_(1),
         lambda ema, _: ema.initted.fill_(False),
-        load_with(strict=False, without=["ema_model.0.bias"], **{"ema_model.surplus": torch.ones(1)}),
+        load_with(options=LENIENT, without=["ema_model.0.bias"], **{"ema_model.surplus": torch.ones(1)}),
         replace_ema_model,
+        load_with(options=ASSIGNING),
     ],
     "ExponentialMovingAverage": [
         within_swap,
@@ -202,6 +208,67 @@ def test_each_call_has_the_effect_that_it_has_in_the_original(client, class_name
         found = list(observations(class_name, getattr(emad.torch, class_name), {**arguments, "client": client}))
     for ours, theirs in zip(found, wanted):
         assert ours == theirs, ours[0]
+
+
+MISSHAPEN = [*ONES[:-1], torch.ones(4)]
+BAD_STATES = [load_with(decay=-0.5), load_with(decay=1.5), load_with(shadow_params=ONES[:-1])]
+MISTAKES = {
+    "AveragedModel": [
+        (RuntimeError, load_with(without=["module.0.bias"], n_averaged=torch.tensor(7))),
+        (RuntimeError, load_with(surplus=torch.ones(1))),
+        (RuntimeError, load_with(options=LENIENT, **{"module.0.bias": torch.ones(4)})),
+        *((ValueError, lambda *_, decay=decay: emad.torch.ema(decay)) for decay in (-0.5, 1.5)),
+    ],
+    "EMA": [
+        (RuntimeError, load_with(without=["ema_model.0.bias"], step=torch.tensor(7))),
+        (RuntimeError, load_with(**{"ema_model.surplus": torch.ones(1)})),
+        (emad.RefusedError, load_with(step=torch.tensor(7), **{"ema_model.0.bias": torch.full((3,), torch.nan)})),
+    ],
+    "ExponentialMovingAverage": [
+        *((ValueError, call) for call in (*BAD_STATES, load_with(collected_params=ONES[:-1]))),
+        *((emad.ManifestError, make(shadow_params=MISSHAPEN)) for make in (load_with, assign)),
+        (emad.ManifestError, load_with(without=["decay"])),
+        *((AttributeError, call) for call in (assign(num_updates=None), assign(decay=0.5))),
+    ],
+    "EMAModel": [
+        *((ValueError, call) for call in (*BAD_STATES[:2], load_with(optimization_step=1.5), load_with(power="1"))),
+        *((ValueError, load_with(shadow_params=bad)) for bad in (tuple(ONES), [*ONES[:-1], None])),
+        *((emad.ManifestError, make(shadow_params=MISSHAPEN)) for make in (load_with, assign)),
+        *((emad.ManifestError, call) for call in (BAD_STATES[2], load_with(num_updates=1))),
+        (emad.ManifestError, lambda ema, _: ema.load_state_dict({"ema": {}})),
+        (emad.ManifestError, lambda ema, _: ema.step(MISSHAPEN)),
+        (emad.ManifestError, lambda ema, _: ema.copy_to(ONES[:-1])),
+        (RuntimeError, lambda ema, model: ema.restore(model.parameters())),
+        (ValueError, lambda ema, _: ema.save_pretrained("never written")),
+    ],
+}
+
+
+@pytest.mark.parametrize("class_name", MISTAKES)
+def test_a_mistake_is_refused_and_changes_nothing(client, class_name):
+    training, untouched = (Training(class_name, client=client) for _ in range(2))
+    with training.ema, untouched.ema:
+        for error, call in MISTAKES[class_name]:
+            with pytest.raises(error):
+                call(training.train(1).ema, training.model)
+            assert training.shown() == untouched.train(1).shown()
+        assert plain(training.train(1).saved()) == plain(untouched.train(1).saved())
+
+
+@pytest.mark.parametrize("has_optimizer", [False, True])
+@pytest.mark.parametrize("call", [load_with(), assign(shadow_params=ONES), assign(optimization_step=4), copy_elsewhere])
+def test_an_ema_model_of_a_copy_keeps_what_it_got_before_its_first_step(client, name, call, has_optimizer):
+    """Until then it is not registered. diffusers' examples construct it from a second copy of the model."""
+    model, seen = new_model(), []
+    with emad.torch.EMAModel(new_model(2).parameters(), name=name, client=client) as ours:
+        for ema in ours, CLASSES["EMAModel"].original()(new_model(2).parameters()):
+            ema.optimization_step = 2  # The first step of a new EMA would only copy the model.
+            result = plain([call(ema, model), ema.shadow_params])
+            if has_optimizer and ema is ours:
+                ours.set_optimizer(torch.optim.SGD(model.parameters(), 0.1))
+            ema.step(model.parameters())
+            seen.append((result, plain(dict(ema.state_dict()))))
+    assert seen[0] == seen[1]
 
 
 class Pretrained(torch.nn.Linear):

@@ -1,0 +1,83 @@
+"""Arguments of the Python package that few scripts pass have the effect that the reference gives them."""
+
+import json
+import signal
+
+import emad
+import numpy as np
+import pytest
+from conftest import WAIT_SECONDS
+from test_hugging_face import Folder
+
+HALF = {"ema": "constant:decay=0.5"}
+
+
+def weights(value, dtype="f4"):
+    return {"w": np.full(3, value, dtype)}
+
+
+def test_a_seed_has_its_calls_and_all_its_bits(client, name):
+    with client.trainer(name, weights(0, "f2"), profiles=HALF, device=True, trained={"w": 3}) as trainer:
+        trainer.seed("ema", weights(1 / 3), 3, 7, WAIT_SECONDS, calls=2.5, dtype=np.float32)
+        with client.view(name) as view:
+            assert (view.step, view.updates, float(view.image_metadata["emad.calls"])) == (7, 3, 2.5)
+            assert view["w"].tolist() == weights(1 / 3)["w"].tolist()
+
+
+def test_a_rollback_before_a_change_takes_no_version_since(client, name):
+    for steps, tensors in ((1, 2), weights), ((3,), lambda step: {**weights(step), "more": np.ones(1, "f4")}):
+        with client.trainer(name, tensors(0), profiles=HALF, resume="adapt") as trainer:
+            for step in steps:
+                trainer.push(step, tensors(step), wait=True)
+                client.checkpoint(name)
+    with pytest.raises(emad.NoVersionError):  # Only a model on several nodes keeps the version before a change.
+        client.rollback(name, 3, before_change=True)
+    assert client.rollback(name, 3).step == 3
+    for view in client.watch(name, "ema", part=True, until_step=3):
+        assert (view.step, view["w"][0]) == (3, 2.125)
+
+
+def test_a_merge_names_its_profile_and_reports_progress(client, name, tmp_path):
+    files, reports = [tmp_path / f"{step}.safetensors" for step in (1, 2)], []
+    with client.trainer(name, weights(0), profiles=HALF) as trainer:
+        for step, file in enumerate(files, 1):
+            trainer.push(step, weights(step), wait=True)
+            client.export(name, None, file)
+    emad.merge(files, tmp_path / "out", profile="mean", progress=lambda done, total: reports.append(done / total))
+    content = (tmp_path / "out").read_bytes()
+    header = json.loads(content[8 : 8 + int.from_bytes(content[:8], "little")])
+    assert (header["__metadata__"]["emad.profile"], reports[-1]) == ("mean", 1)
+    assert np.frombuffer(content[-12:], "f4").tolist() == [(0.5 + 1.25) / 2] * 3
+
+
+def test_publish_writes_what_emactl_writes_with_the_same_options(client, daemon, name, run, tmp_path):
+    like, token = Folder(tmp_path / "like"), tmp_path / "token"
+    token.write_text("t" * 32)
+    token.chmod(0o600)
+    options = {"every": 2, "until_step": 2, "whole_every": 3, "checksum": "adler32", "notify_timeout": 9}
+    with client.trainer(name, like.state(), profiles=HALF) as trainer:
+        trainer.push(2, like.state(), wait=True)
+        with emad.publish(name, like.path, tmp_path / "a", token_file=token, url=[daemon.url], **options) as publisher:
+            assert publisher.wait(WAIT_SECONDS)
+        words = [f"--{key.replace('_', '-')}={value}" for key, value in options.items()]
+        assert run("publish", name, "--like", like.path, "--to", tmp_path / "b", *words).returncode == 0
+    ours, theirs = ({file.name: file.read_bytes() for file in tmp_path.glob(f"{to}/weight_v*/model*")} for to in "ab")
+    assert ours == theirs != {}
+
+
+CALLS = {
+    "export": (None, "never written"), "remove": (), "keep_checkpoint": (1,), "history": (), "scores": (), "show": (),
+    "rollback": (1,), "set_profiles": (HALF,), "remove_profile": ("ema",),
+}  # fmt: skip
+
+
+def test_the_timeout_of_a_call_takes_the_place_of_the_clients(own_daemon, tmp_path, monkeypatch):
+    """With the client's own timeout these calls would wait for longer than a test may take."""
+    monkeypatch.chdir(tmp_path)
+    with emad.Client(own_daemon.url, 10 * WAIT_SECONDS) as client:
+        client.status()
+        own_daemon.signal(signal.SIGSTOP)
+        for method, arguments in [("status", ()), *((key, ("net", *more)) for key, more in CALLS.items())]:
+            with pytest.raises(emad.TimeoutError):
+                getattr(client, method)(*arguments, timeout=0.01)
+        own_daemon.signal(signal.SIGCONT)

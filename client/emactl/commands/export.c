@@ -382,7 +382,7 @@ const struct command COMMAND_EXPORT = {
 		"many values did, and names the first tensor.\n"
 		"\n--like BASE writes a complete Hugging Face directory instead, with the configuration, tokenizer and\n"
 		"other small files of BASE, its tensor names, dtypes and sharding. from_pretrained loads it as it is.\n"
-		"The new directory must not exist yet, or be empty. BASE may also hold an adapter that PEFT saved.\n"
+		"The new directory must not exist yet, or be empty. BASE may also hold an adapter of PEFT or diffusers.\n"
 		"It may be a diffusers pipeline, whose other components are copied. If transformers renamed or fused\n"
 		"tensors on loading, name the directory that the model came from: emad.torch has recorded the mapping.\n"
 		"Tensors of BASE that the model never had, such as a pretraining head, are copied. A trained tensor that\n"

@@ -20,6 +20,7 @@ struct average_tensors {
 	struct adapter adapter;         /* the adapter, if the folder has that alone; all zero: the folder has the whole model */
 	uint32_t found_count;           /* of those that the average fills */
 	bool is_named;                  /* the average has them in a module that is called like the folder */
+	bool has_rivals;                /* another adapter fits too, so its tensors count as left out */
 };
 
 /*

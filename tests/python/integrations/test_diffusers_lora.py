@@ -74,22 +74,31 @@ def test_a_pipeline_loads_the_exported_ema(run, client, name, tmp_path, kinds, s
     assert_loads(tmp_path / "exported", parts)
 
 
+def holder_of(modules):
+    holder = torch.nn.ModuleDict()
+    for path, module in modules.items():
+        outer, _, inner = path.partition(".")
+        holder[outer] = holder_of({inner: module}) if inner else module
+    return holder
+
+
 @pytest.mark.parametrize("order", [1, -1])
-@pytest.mark.parametrize("layout", ["{}", "{}.unet", "one model"])
-def test_a_teachers_adapter_is_never_taken_for_the_students(run, client, name, tmp_path, layout, order):
-    roles, adapter = ("student", "default")[::order], "student" if layout == "one model" else "default"
-    if layout == "one model":
-        holder = student = component("unet", roles)
-    else:
-        models = {role: component("unet") for role in roles}
-        student, wrap = (
-            models["student"],
-            lambda model: model if layout == "{}" else torch.nn.ModuleDict({"unet": model}),
-        )
-        holder = torch.nn.ModuleDict({role: wrap(model) for role, model in models.items()})
-    assert export(run, client, name, holder, {"unet": student}, tmp_path / "checkpoint", dict, adapter).returncode == 64
-    assert not (tmp_path / "exported").exists()
-    if layout == "one model":  # The directory's name selects an adapter.
-        like = (tmp_path / "checkpoint").rename(tmp_path / "student")
-        assert run("export", name, "--like", like, "-o", tmp_path / "exported").returncode == 0
-        assert_loads(tmp_path / "exported", {"unet": student}, adapter)
+@pytest.mark.parametrize("paths", ["student teacher", "student.unet teacher.unet", "student teacher.unet"])
+def test_a_teachers_adapter_is_never_taken_for_the_students(run, client, name, tmp_path, paths, order):
+    models = [(path, component("unet")) for path in paths.split()]
+    done = export(run, client, name, holder_of(dict(models[::order])), {"unet": models[0][1]}, tmp_path / "checkpoint")
+    assert done.returncode == 64 and not (tmp_path / "exported").exists()
+
+
+@pytest.mark.parametrize("order", [1, -1])
+@pytest.mark.parametrize("is_held", [False, True])
+def test_the_directorys_name_selects_one_of_a_models_adapters(run, client, name, tmp_path, is_held, order):
+    parts = {"unet": component("unet", ("student", "default")[::order])}
+    holder = holder_of(parts) if is_held else parts["unet"]
+    done = export(run, client, name, holder, parts, tmp_path / "checkpoint", dict, "student")
+    # Where the file has the EMA's own names, scripts rely on getting `default`.
+    assert (done.returncode, ".student." in done.stderr) == ((0, True) if is_held else (64, False))
+    like = (tmp_path / "checkpoint").rename(tmp_path / "student")
+    done = run("export", name, "--like", like, "-o", tmp_path / "selected")
+    assert (done.returncode, done.stderr) == (0, "")
+    assert_loads(tmp_path / "selected", parts, "student")

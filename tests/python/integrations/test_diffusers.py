@@ -143,9 +143,10 @@ def test_a_training_with_accelerate_is_killed_and_resumed(run_python, run, name,
         (None, False),
         (lambda _: 1 / 0, False),
         (lambda config: (config, {}), False),
-        (lambda config: warnings.warn("deprecated") or torch.nn.Linear(**config), hasattr(torch.device, "__enter__")),
+        (lambda config: warnings.warn("deprecated") or torch.nn.Linear(**config), False),
+        (lambda config: torch.nn.Linear(**config), hasattr(torch.device, "__enter__")),
     ],
-    ids=["missing", "raises", "no module", "warns"],
+    ids=["missing", "raises", "no module", "warns where that is an error", "builds"],
 )
 def test_any_model_cls_is_accepted(client, name, build, is_named):
     model = torch.nn.Linear(2, 2)

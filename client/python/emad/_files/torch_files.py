@@ -73,7 +73,7 @@ def replace_durably(source: str | os.PathLike[str], target: str | os.PathLike[st
     """Renames a file that has been synced, and syncs its directory, so that the new name survives a power cut."""
     os.replace(source, target)
     with contextlib.suppress(OSError):  # Some file systems cannot sync a directory, and some users cannot read it.
-        directory = os.open(Path(target).parent, os.O_RDONLY | os.O_DIRECTORY)
+        directory = os.open(os.path.dirname(target) or ".", os.O_RDONLY | os.O_DIRECTORY)
         try:
             os.fsync(directory)
         finally:

@@ -180,12 +180,6 @@ static int enter(const struct files_place *place, struct files_directory *direct
 	return 0;
 }
 
-int files_directory_enter(const struct files_place *place, struct files_directory *directory, const char *name, bool makes,
-                          struct reason *reason)
-{
-	return enter(place, directory, name, name, makes, reason);
-}
-
 /* Closes all but the state directory itself. */
 static void leave(const struct files_place *place, struct files_directory *directory)
 {

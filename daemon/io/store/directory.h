@@ -32,10 +32,6 @@ int files_directory_open(const struct files_place *place, const char *path, bool
 int files_directory_change(const struct files_place *place, struct files_directory *directory, const char *path, bool makes,
                            struct reason *reason);
 
-/* Goes one directory further down. On failure the same one stays open. */
-int files_directory_enter(const struct files_place *place, struct files_directory *directory, const char *name, bool makes,
-                          struct reason *reason);
-
 void files_directory_close(const struct files_place *place, struct files_directory *directory);
 
 /* Opens a directory in another one, which stays open. */

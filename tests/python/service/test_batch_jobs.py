@@ -205,7 +205,7 @@ def test_emactl_start_serves_all_steps_of_its_job_or_outside_of_jobs_everybody(n
     )
     (outside,) = node.emactl(SHELL, "start")
     training = node.train(slurm(3, 0), "d")
-    assert node.emactl(slurm(4), "stop") == [] and node.emactl(slurm(1), "stop") == [inside]
+    assert node.emactl(slurm(4), "stop")[0]["pid"] is None and node.emactl(slurm(1), "stop") == [inside]
     assert training.push().daemon == outside["pid"]
 
 
@@ -288,7 +288,7 @@ def test_a_job_does_not_start_a_shared_daemon_that_was_stopped(node):
     node.emactl(SHELL, "stop")
     print(file=process.stdin, flush=True)
     assert line_of(process) == "True\n"
-    assert node.emactl(SHELL, "stop") == [] and node.emactl(slurm(1), "stop")
+    assert node.emactl(SHELL, "stop")[0]["pid"] is None and node.emactl(slurm(1), "stop")[0]["pid"]
 
 
 RANK = """

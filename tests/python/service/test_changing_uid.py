@@ -33,4 +33,4 @@ def test_a_changing_uid_leaves_no_copies_and_gets_no_warning(tmp_path):
             _, errors = job.process.communicate(timeout=WAIT_SECONDS)
             assert (job.step, job.process.returncode) == (step, 0) and "belongs to" not in errors
             assert json.loads(emactl(uid, "history", "net"))["archived"] == []
-            emactl(uid, "stop")  # It prints nothing if the daemon has exited by itself.
+            emactl(uid, "stop")  # The daemon may have exited by itself.

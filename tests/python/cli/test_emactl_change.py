@@ -190,7 +190,7 @@ def test_a_prefix_chooses_tensors(run, client, name, tmp_path):
         assert (view["head.w"] == 3).all()
     none = run("import", f"{name}-2", tmp_path / "both.safetensors", "--strip", "ema_model.")
     assert none.returncode == DATA
-    assert "none of its 3 tensors" in none.stderr
+    assert "none of its tensors" in none.stderr
     with pytest.raises(emad.NoModelError):
         client.show(f"{name}-2")
 

@@ -70,6 +70,7 @@ def pytest_configure(config):
     config.addinivalue_line("markers", "kill: the same in `make check-kill`")
     config.addinivalue_line("markers", "network: cuts the network for longer in `make check-network`")
     config.addinivalue_line("markers", "long: left out of `make check`; all of them run in `make check-long`")
+    config.addinivalue_line("markers", "quick(*ids): `make check` runs this long test too, or only these cases of it")
 
 
 # Where several processes share the files out, these come first, so that none of them is still running alone at the end.
@@ -93,8 +94,14 @@ SWEEPS_WHOLE = os.environ.get("EMAD_TEST_ALL") == "1"
 LONG_PART = 0 if "long" in os.environ.get("EMAD_TEST_WITHOUT", "").split(",") else 1 / 50
 
 
+def is_only_long(item) -> bool:
+    quick = item.get_closest_marker("quick")
+    is_quick = quick is not None and (not quick.args or item.callspec.id in quick.args)
+    return item.get_closest_marker("long") is not None and not is_quick
+
+
 def pytest_collection_modifyitems(config, items):
-    long = [item for item in items if item.get_closest_marker("long")]
+    long = list(filter(is_only_long, items))
     if long and CLAIMS and not SWEEPS_WHOLE and config.option.markexpr != "long":
         drawn = chance()
         left_out = [item for item in long if drawn.random() >= LONG_PART]

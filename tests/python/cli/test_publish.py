@@ -583,7 +583,6 @@ def test_a_publisher_that_is_interrupted_ends_as_it_should(training, publish, tm
     assert versions(tmp_path / "to") == ["weight_v000001"]
 
 
-@pytest.mark.long
 def test_a_training_script_publishes_beside_itself(training, run, run_python, daemon, name, like, tmp_path):
     to = tmp_path / "to"
     training.push(1)

@@ -206,7 +206,6 @@ def test_a_stopped_daemon_costs_a_device_one_wait(device, own_daemon, name):
                 ema.update(model)
 
 
-@pytest.mark.long
 @not_real
 def test_training_survives_the_daemon(device, own_daemon, name):
     """The memory that a device copies to stays there while the daemon comes and goes."""

@@ -56,6 +56,7 @@ def wanted(emactl, tmp_path_factory):
         return results(emactl, directory / "out.safetensors", "-s", cluster.urls)
 
 
+@pytest.mark.quick("ddp-2-2")
 @pytest.mark.parametrize(
     ("layout", "node_count", "world"),
     [("fsdp", 3, 3), ("tensor", 2, 4), ("hsdp", 4, 4), ("pipeline", 2, 2), ("ddp", 2, 2)],
@@ -73,6 +74,7 @@ def test_a_layout_gives_the_same(emactl, wanted, tmp_path, layout, node_count, w
         assert results(emactl, output, "--from", cluster.directory) == wanted
 
 
+@pytest.mark.quick("([0, 1], [2], [2])")
 @pytest.mark.parametrize("launches", [([0, 1, 2], [1, 0], [0]), ([0], [1, 0], [0, 1, 2]), ([0, 1], [2], [2])], ids=str)
 def test_resumes_on_other_nodes_give_the_same(emactl, wanted, tmp_path, launches):
     with running(tmp_path / "run", 3) as cluster:
@@ -91,6 +93,7 @@ def test_resumes_on_other_nodes_give_the_same(emactl, wanted, tmp_path, launches
         assert [(done.returncode, "node 2" in done.stderr) for done in (best, summed)] == [(65, True), (0, True)]
 
 
+@pytest.mark.quick
 def test_resumes_from_checkpoints_on_other_nodes_give_the_same(emactl, wanted, tmp_path):
     """Each launch goes two steps past the checkpoint from which the next one resumes."""
     checkpoints = f"--checkpoints={tmp_path}/checkpoints"

@@ -47,6 +47,7 @@ def kill_all(ranks):
 
 
 @pytest.mark.long
+@pytest.mark.quick("None")
 @pytest.mark.parametrize("schedule", ["constant:decay=0.5", None])
 def test_nodes_that_ended_a_step_apart_go_on_together(begin, tmp_path, name, schedule):
     with running_nodes(tmp_path, keeps_memory=True, more_settings="[limits]\nslots=2\n") as nodes:
@@ -120,7 +121,6 @@ def test_nodes_without_a_step_in_common_begin_a_new_average(begin, tmp_path, nam
         assert values_step(nodes, name) == 1
 
 
-@pytest.mark.long
 def test_a_node_with_a_nan_holds_up_no_other_and_all_ranks_hear_of_it(begin, tmp_path, name):
     with running_nodes(tmp_path) as nodes:
         ranks = begin(nodes, name)
@@ -141,7 +141,6 @@ def test_a_node_with_a_nan_holds_up_no_other_and_all_ranks_hear_of_it(begin, tmp
             assert values_of(nodes, name)[0] == 3
 
 
-@pytest.mark.long
 def test_a_node_that_lost_its_part_begins_it_anew_and_all_ranks_hear_of_it(begin, tmp_path, name):
     with running_nodes(tmp_path) as nodes:
         ranks = begin(nodes, name)
@@ -254,7 +253,6 @@ def test_an_archived_run_is_restored_on_all_nodes_by_its_weights(tmp_path, name)
             assert view.step == 7 and (view["weight"] == whole["weight"]).all()
 
 
-@pytest.mark.long
 def test_a_node_that_goes_back_knows_the_weights_with_which_training_goes_on(tmp_path, name):
     with running_nodes(tmp_path) as nodes:
         run_script(nodes, name)
@@ -265,7 +263,6 @@ def test_a_node_that_goes_back_knows_the_weights_with_which_training_goes_on(tmp
     assert "at step 5" in said[0][0] and "Warning" not in said[0][0], said
 
 
-@pytest.mark.long
 def test_a_training_that_loads_its_own_checkpoint_keeps_the_scores_of_all_nodes(tmp_path, name):
     with running_nodes(tmp_path) as nodes, emad.Client([node.url for node in nodes], WAIT_SECONDS) as client:
         for count in 3, 5:

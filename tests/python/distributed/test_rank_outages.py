@@ -112,6 +112,7 @@ CASES = [
 ]
 
 
+@pytest.mark.quick("replicas EMA assign-kill-1")
 @pytest.mark.parametrize(("failure", "node_count"), [("kill", 1), ("stop", 1), ("kill", 2)])
 @pytest.mark.parametrize("case", CASES)
 def test_the_daemon_fails_while_a_rank_waits_for_rank_0(tmp_path, failure, node_count, case):

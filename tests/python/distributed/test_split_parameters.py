@@ -87,7 +87,6 @@ def unmarked_shards_bring_one_warning(rank):
         assert train(layer(), [1, 1], name=f"{kind}-alike", **options)[1:] == (True, 0)
 
 
-@pytest.mark.long
 @pytest.mark.skipif(not dist.is_available(), reason="this PyTorch has no process groups")
 def test_no_rank_gets_the_shard_of_another_one_in_silence(tmp_path):
     from nodes import (

@@ -134,7 +134,6 @@ def test_ranks_share_memory_with_the_daemon_or_reach_it_over_the_network(listeni
     assert (tmp_path / "average" / ".metadata").exists()
 
 
-@pytest.mark.long
 @needs_no_daemon
 def test_the_daemon_of_each_host_averages_what_its_ranks_hold(home, emactl, tmp_path):  # noqa: F811
     line = "EMAD_STATE_DIR=~/run42/{0} torchrun --nnodes 2 --node-rank {0} --master-addr gpu1 train.py"

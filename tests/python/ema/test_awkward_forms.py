@@ -165,6 +165,7 @@ def test_a_state_may_lack_what_is_not_averaged_or_is_adapted(why, client, name):
         assert torch.equal(ema.state_dict()["ema"]["out.weight"], state["out.weight"])
 
 
+@pytest.mark.quick("AveragedModel")
 @pytest.mark.parametrize("kind", marked(OF_MODULES))
 def test_a_state_with_no_name_in_common_is_refused_however_lenient_the_load(kind, client, name):
     job = Job(kind, name=name, client=client, resume="adapt").train(1, 2)

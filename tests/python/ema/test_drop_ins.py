@@ -125,7 +125,6 @@ def test_parameters_are_named_by_their_order_or_by_a_module(client, name, model)
         ExponentialMovingAverage([torch.nn.Parameter(torch.zeros(1))], 0.9, module=model, name=name, client=client)
 
 
-@pytest.mark.long
 def test_parameters_are_held_weakly(daemon):
     model = WithBuffers()  # no fixture, because pytest would keep the model alive
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)

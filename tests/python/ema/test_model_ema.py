@@ -123,7 +123,6 @@ def test_raw_weights_stay_when_the_average_cannot_be_had(client, name, model):
         assert_same(model.state_dict(), raw)
 
 
-@pytest.mark.long
 def test_updates_may_weigh_more_than_others(client, name, model):
     """A mean weighted by tokens. Then an update of weight 2, compared with two updates."""
     with ModelEMA(model, name=name, client=client, schedule="power:gamma=0", profiles={"ema2": "constant:decay=0.5"}) as ema:

@@ -59,6 +59,7 @@ CLASSES = {
 }
 
 
+@pytest.mark.quick("AveragedModel-None")
 @pytest.mark.parametrize("profiles", [None, {"raw": "raw"}])
 @pytest.mark.parametrize("kind", CLASSES)
 def test_the_ema_is_imported_from_every_layout(daemon, client, name, tmp_path, kind, profiles):

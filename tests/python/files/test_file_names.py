@@ -126,7 +126,6 @@ def test_without_python_emactl_says_the_name_to_use(commands: Any, run: Any, tmp
     assert os.listdir(tmp_path) == ["in"]
 
 
-@pytest.mark.long
 def test_a_failed_conversion_leaves_no_file(commands: Any, run: Any, tmp_path: Path) -> None:
     (tmp_path / "best.pt").mkdir()
     done = run(*commands["export"], "-o", "best.pt", cwd=tmp_path, EMAD_PYTHON=warm_python())

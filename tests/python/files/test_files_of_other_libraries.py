@@ -113,7 +113,6 @@ class Opaque:
     """A class from a training's own source."""
 
 
-@pytest.mark.long
 def test_import_reads_what_the_package_reads(run, client, name, tmp_path):
     """Checkpoints, and models in several files, with the count and the schedule that they hold."""
     torch = pytest.importorskip("torch")
@@ -156,7 +155,6 @@ def test_import_reads_what_the_package_reads(run, client, name, tmp_path):
     assert "exists already; choose another name, or pass --replace" in run("import", name, parts[1], status=65).stderr
 
 
-@pytest.mark.long
 def test_stable_diffusion_s_average_is_found_among_the_weights(run, client, name, tmp_path):
     """In a pruned checkpoint of Lightning, and in a safetensors file made of it. LitEma leaves the points out of names."""
     torch = pytest.importorskip("torch")
@@ -177,7 +175,6 @@ def test_stable_diffusion_s_average_is_found_among_the_weights(run, client, name
             assert {key: value.tolist() for key, value in view.state_dict().items()} == {"out.w": [2.5] * 3}
 
 
-@pytest.mark.long
 def test_of_weights_and_average_in_one_file_one_is_taken(run, client, name, tmp_path):
     """The average is taken, or what --strip names, with or without the prefix's last point."""
     both = {
@@ -248,7 +245,6 @@ def test_a_few_averages_beside_weights_are_named(run, name, tmp_path):
     assert "names like" not in run("import", name, tmp_path / "few.pt", "--updates", 5, "--replace").stderr
 
 
-@pytest.mark.long
 def test_import_says_what_it_lacks_and_runs_nothing(run, name, tmp_path):
     torch = pytest.importorskip("torch")
     torch.save({"nets": {"teacher": {"w": torch.ones(3)}}, "x" * 900: 3}, tmp_path / "unknown.pt")

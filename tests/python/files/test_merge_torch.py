@@ -510,7 +510,6 @@ def whole_model(dtype=torch.float32):
     return {**weights, "scale": torch.rand(()).to(dtype), "seen": torch.randint(99, ())}
 
 
-@pytest.mark.long
 def test_distributed_checkpoints_of_any_world_size_give_the_weights(dcp, daemon, tmp_path, run, monkeypatch):
     from ranks import run_ranks
 

@@ -548,7 +548,6 @@ def migrate(daemon, *arguments):
     return subprocess.CompletedProcess(arguments, status, output.getvalue(), errors.getvalue())
 
 
-@pytest.mark.long
 def test_the_command_shows_what_a_file_holds(daemon, model, tmp_path):
     path = through_a_file({"ema": model.state_dict(), "updates": 12}, tmp_path)
     command = [warm_python(), "-m", "emad.migrate", path, "--socket", daemon.url]

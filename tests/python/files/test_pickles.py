@@ -223,7 +223,6 @@ def test_a_clone_without_its_large_files_is_named(tmp_path):
         emad.migrate.load(tmp_path)
 
 
-@pytest.mark.long
 def test_a_checkpoint_in_parts_is_named_with_the_way_out(tmp_path):
     checkpoint = pytest.importorskip("torch.distributed.checkpoint")
     pytest.importorskip(

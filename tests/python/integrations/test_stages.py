@@ -41,6 +41,10 @@ class Job(NamedTuple):
 
 
 def pytest_collection_finish(session):
+    cases = {item.nodeid for item in session.items}
+    for item in session.items:
+        for case in (case for mark in item.iter_markers("quick") for case in mark.args):
+            assert f"{item.nodeid.partition('[')[0]}[{case}]" in cases, f"{item.originalname} has no case {case}"
     found = [(item.nodeid, [mark.name for mark in item.iter_markers()]) for item in session.items]
     Path(os.environ["EMAD_TEST_LISTING"]).write_text(json.dumps(found))
 

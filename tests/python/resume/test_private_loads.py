@@ -170,6 +170,7 @@ STORAGE = {
 
 
 @pytest.mark.long
+@pytest.mark.quick("plain-dtype0")
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize("storage", STORAGE)
 def test_each_read_gives_what_the_daemon_would(client, name, tmp_path, dtype, storage):
@@ -317,7 +318,6 @@ def test_an_edit_or_a_score_applies_the_load_and_warns_of_a_rollback(client, nam
     assert categories == [emad.ResumeWarning] * warns
 
 
-@pytest.mark.long
 def test_missing_profiles_continue_from_their_snapshots_of_the_step(client, name):
     training, states = job(client, name), []
     for _ in range(6):

@@ -251,6 +251,7 @@ dist.barrier()
 @pytest.mark.skipif(not hasattr(torch, "accelerator"), reason="this PyTorch has no FSDP2")
 @pytest.mark.parametrize(("layout", "ahead"), [("fsdp2", 0), ("ddp", 1)])
 @pytest.mark.long
+@pytest.mark.quick("ddp-1")
 def test_a_signal_handler_does_not_wait_for_a_rank_that_the_signal_has_stopped(daemon, name, layout, ahead):
     run_ranks(daemon, ["-c", PREEMPTED, name, layout, str(ahead)])
 

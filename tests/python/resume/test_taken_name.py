@@ -91,6 +91,7 @@ KINDS = ["copies", pytest.param("shards", marks=need_dcp), pytest.param("flat", 
 
 @need_gloo
 @pytest.mark.long
+@pytest.mark.quick("reads-copies")
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("reads", ["reads", "does not read"])
 def test_the_first_average_goes_on_under_another_name(daemon, name, kind, reads):
@@ -99,6 +100,7 @@ def test_the_first_average_goes_on_under_another_name(daemon, name, kind, reads)
 
 @need_gloo
 @pytest.mark.long
+@pytest.mark.quick("flat")
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_first_average_goes_on_under_another_name_on_several_nodes(tmp_path, name, kind):
     with running_nodes(tmp_path) as nodes:

@@ -83,7 +83,6 @@ def test_python_gives_up_if_nothing_new_comes(client, name):
         next(client.watch(name, only_new=True, until_end=True, timeout=0))
 
 
-@pytest.mark.long
 def test_python_ignores_an_earlier_run_that_gets_its_name_back(client, daemon, name, run):
     experiment(client, name, 30)
     views = client.watch(name, only_new=True, until_end=True, timeout=2)

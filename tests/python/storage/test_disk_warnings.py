@@ -162,7 +162,6 @@ def test_a_long_write_does_not_hold_up_close_and_is_followed_to_its_end(process,
     assert bool(list(process.directory.glob(f"state/checkpoints/m/{1:020}-*"))) == is_healthy
 
 
-@pytest.mark.long
 def test_a_script_says_it_if_the_daemon_dies_while_its_exit_waits(process):
     with slow_script(process, "exit") as script:
         process.kill()

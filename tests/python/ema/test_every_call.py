@@ -98,6 +98,8 @@ CALLS = {
         load_with(options=LENIENT, without=["module.0.bias"], surplus=torch.ones(1)),
         load_with(n_averaged=torch.tensor(0)),
         load_with(options=ASSIGNING),
+        lambda ema, _: [sorted(ema.state_dict(*given)) for given in ([{}], [{}, "ema."])],
+        lambda ema, _: [[key for key, _ in ema.named_modules(*given)] for given in ([None], [None, "ema"])],
     ],
     "ModelEmaV3": [
         lambda ema, _: [ema.get_decay(step) for step in (None, *range(6), 1000)],
@@ -177,10 +179,12 @@ ARGUMENTS = {
         {"decay": 1, "min_decay": 0.4, "use_ema_warmup": True, "inv_gamma": 2, "power": 0.75},
     ],
 }  # fmt: skip
+# Integers are not averaged, and a swap leaves no copy of the weights behind.
+NOT_COMPARED = "emad", "num_batches_tracked", "collected_params"
 ROWS = [pytest.param(key, row, id=f"{key}-{index}") for key in CLASSES for index, row in enumerate(ARGUMENTS[key])]
 
 
-def observations(class_name, kind, arguments):
+def observations(class_name, kind, arguments, calls, first_updates):
     """Yields what a script sees after each update and each call."""
     use, model, generator = copy.copy(CLASSES[class_name]), new_model(), torch.Generator().manual_seed(1)
     use.arguments = arguments
@@ -188,26 +192,55 @@ def observations(class_name, kind, arguments):
 
     def seen():
         decay = ema.get_current_decay() if class_name == "EMA" else getattr(ema, "cur_decay_value", None)
-        return plain([floats_of(model), list(use.tensors(ema)), use.counter and getattr(ema, use.counter), decay])
+        counts = [getattr(ema, key, None) for key in (use.counter or "", "initted")]
+        state = use.save(ema) if first_updates < 2 else {}
+        saved = {key: one for key, one in state.items() if not key.endswith(NOT_COMPARED)}
+        return plain([floats_of(model), list(use.tensors(ema)), counts, decay, saved])
 
     with ema if hasattr(ema, "close") else contextlib.nullcontext():
-        for index, call in enumerate([*CALLS[class_name], lambda *_: None]):
-            for _ in range(3 if index else 5):
+        for index, call in enumerate([*calls, lambda *_: None]):
+            for _ in range(3 if index else first_updates):
                 change(model, generator)
                 use.update(ema, model)
                 yield f"an update before call {index}", seen()
             yield f"call {index}", plain(call(ema, model)), seen()
 
 
-@pytest.mark.parametrize(("class_name", "arguments"), ROWS)
-def test_each_call_has_the_effect_that_it_has_in_the_original(client, class_name, arguments):
+def compare(client, class_name, arguments, *script):
     if "multi_avg_fn" in arguments:
         arguments = {**arguments, "multi_avg_fn": swa_utils.get_ema_multi_avg_fn(arguments["multi_avg_fn"])}
     with frozen_heap():
-        wanted = list(observations(class_name, CLASSES[class_name].original(), arguments))
-        found = list(observations(class_name, getattr(emad.torch, class_name), {**arguments, "client": client}))
+        wanted = list(observations(class_name, CLASSES[class_name].original(), arguments, *script))
+        kind = getattr(emad.torch, class_name)
+        found = list(observations(class_name, kind, {**arguments, "client": client}, *script))
     for ours, theirs in zip(found, wanted):
         assert ours == theirs, ours[0]
+
+
+@pytest.mark.parametrize(("class_name", "arguments"), ROWS)
+def test_each_call_has_the_effect_that_it_has_in_the_original(client, class_name, arguments):
+    compare(client, class_name, arguments, CALLS[class_name], 5)
+
+
+@pytest.mark.parametrize("updates", [0, 1])
+@pytest.mark.parametrize(("class_name", "index"), [(key, i) for key in CALLS for i in range(len(CALLS[key]))])
+def test_that_also_holds_before_and_after_the_first_update(client, class_name, index, updates):
+    def call(ema, model):
+        if class_name == "ExponentialMovingAverage":
+            ema.store()  # Some calls restore.
+        return CALLS[class_name][index](ema, model)
+
+    for arguments in ARGUMENTS[class_name][:2]:
+        compare(client, class_name, arguments, [call], updates)
+
+
+@pytest.mark.parametrize("decay", [0, 1])
+def test_ema_gives_what_torchs_function_gives_at_its_limits(client, decay):
+    ours = observations(
+        "AveragedModel", emad.torch.AveragedModel, {"avg_fn": emad.torch.ema(decay), "client": client}, [], 3
+    )
+    theirs = observations("AveragedModel", swa_utils.AveragedModel, {"avg_fn": swa_utils.get_ema_avg_fn(decay)}, [], 3)
+    assert list(ours) == list(theirs)
 
 
 MISSHAPEN = [*ONES[:-1], torch.ones(4)]

@@ -3,9 +3,10 @@
 import json
 import signal
 
-import emad
+import emad.migrate
 import numpy as np
 import pytest
+import torch
 from conftest import WAIT_SECONDS
 from test_hugging_face import Folder
 
@@ -22,6 +23,26 @@ def test_a_seed_has_its_calls_and_all_its_bits(client, name):
         with client.view(name) as view:
             assert (view.step, view.updates, float(view.image_metadata["emad.calls"])) == (7, 3, 2.5)
             assert view["w"].tolist() == weights(1 / 3)["w"].tolist()
+
+
+def test_a_push_in_the_background_has_its_weight_and_the_latest_attributes(client, name):
+    with client.trainer(name, weights(0), profiles=HALF) as trainer:
+        trainer.set_attributes({"epoch": 2}, timeout=WAIT_SECONDS)
+        trainer.push_begin(1, weights(1), weight=2)
+        trainer.fence(timeout=WAIT_SECONDS)
+        trainer.flush()
+        with client.view(name) as view:
+            assert (view["w"][0], view.attributes) == (1 - 0.5**2, {"epoch": 2})
+
+
+def test_a_migration_takes_the_count_the_step_and_the_attributes_that_it_is_given(client, name, tmp_path):
+    model = torch.nn.Linear(2, 2)
+    emad.migrate.save(model.state_dict(), "averaged-model", tmp_path / "ema.pt", module=model, updates=3)
+    loaded = emad.migrate.load(tmp_path / "ema.pt")
+    assert emad.migrate.start(client, name, loaded, "ema=swa", step=12, attributes={"epoch": 2}) == 12
+    with client.view(name) as view:
+        assert (view.step, view.updates, view.attributes["epoch"]) == (12, 3, 2)
+        assert view["weight"].tolist() == model.weight.tolist()
 
 
 def test_a_rollback_before_a_change_takes_no_version_since(client, name):

@@ -160,7 +160,7 @@ ARGUMENTS = {
         *({"multi_avg_fn": decay, "use_buffers": bool(decay)} for decay in (0, 1)),
     ],
     "ModelEmaV3": [
-        {"decay": 0},
+        {"decay": 0, "stochastic_rounding_seed": 7},
         {"decay": 1, "update_after_step": 1, "foreach": False, "exclude_buffers": True},
         {"decay": 0.6, "min_decay": 0.4, "use_warmup": True, "warmup_gamma": 2, "warmup_power": 0.75},
     ],
@@ -241,6 +241,17 @@ def test_ema_gives_what_torchs_function_gives_at_its_limits(client, decay):
     )
     theirs = observations("AveragedModel", swa_utils.AveragedModel, {"avg_fn": swa_utils.get_ema_avg_fn(decay)}, [], 3)
     assert list(ours) == list(theirs)
+
+
+def test_a_script_may_initialize_a_lazy_ema_with_a_module_of_its_own(client):
+    arguments = {"update_after_step": 0, "update_every": 1, "lazy_init_ema": True}
+    seen = []
+    for kind, options in (emad.torch.EMA, {"client": client}), (CLASSES["EMA"].original(), {}):
+        ema, own = kind(new_model(), **arguments, **options), new_model(1)
+        ema.init_ema(own)
+        ema.update()
+        seen.append(plain([floats_of(ema.ema_model), floats_of(own)]))
+    assert seen[0] == seen[1]
 
 
 MISSHAPEN = [*ONES[:-1], torch.ones(4)]

@@ -4,6 +4,7 @@ import contextlib
 
 import numpy as np
 import pytest
+from ema_classes import Training
 from ports import free_port
 from proxy import Proxy
 from test_network import CHUNK, running
@@ -80,6 +81,12 @@ def test_the_average_is_that_of_a_local_trainer_that_pushes_the_rounded_weights(
                 there.push(step, snapshot(step), wait=True)
                 here.push(step, rounded(snapshot(step), wire), wait=True)
     assert_equal(daemon.url, f"there-{wire}", f"here-{wire}")
+
+
+def test_the_classes_round_what_they_send_too(proxy, name):
+    job = Training("AveragedModel", url=proxy.url, name=name, wire="bf16")
+    with job.ema:  # The first update copies the model.
+        assert job.train(1).shown() == [one.bfloat16().tolist() for one in job.model.parameters()]
 
 
 def bytes_of_pushes(proxy, name, values, **options):

@@ -249,8 +249,9 @@ def test_a_script_may_initialize_a_lazy_ema_with_a_module_of_its_own(client):
     for kind, options in (emad.torch.EMA, {"client": client}), (CLASSES["EMA"].original(), {}):
         ema, own = kind(new_model(), **arguments, **options), new_model(1)
         ema.init_ema(own)
-        ema.update()
-        seen.append(plain([floats_of(ema.ema_model), floats_of(own)]))
+        with ema if options else contextlib.nullcontext():
+            ema.update()
+            seen.append(plain([floats_of(ema.ema_model), floats_of(own)]))
     assert seen[0] == seen[1]
 
 

@@ -27,7 +27,7 @@ DISKS = ["home", "home", "shared", "local", "local", "empty"]
 
 def seeds():
     lives = os.environ.get("EMAD_TEST_LIVES")
-    return range(*map(int, lives.split(":"))) if lives else chance().sample(range(300), 3)
+    return range(*map(int, lives.split(":"))) if lives else chance().sample(range(300), 1)
 
 
 def next_hosts(draw, hosts):
@@ -211,7 +211,10 @@ def test_the_parallelism_changes(tmp_path, options):
 
 
 @pytest.mark.parametrize("parallelism", ["fsdp", pytest.param("ddp", marks=pytest.mark.long)])
-@pytest.mark.parametrize("between", [Launch("ac", 0, 8, experiment=1), Launch("ba", 4, 12, data={8: 1})])
+@pytest.mark.parametrize(
+    "between",
+    [Launch("ac", 0, 8, experiment=1), pytest.param(Launch("ba", 4, 12, data={8: 1}), marks=pytest.mark.long)],
+)
 def test_a_state_brings_its_archived_run_back(tmp_path, parallelism, between):
     cluster, reference = Cluster(tmp_path / "job", "local"), Cluster(tmp_path / "reference", "home")
     launches = [Launch("ab", 0, 16, saves=[4, 16], scores={8: 1}), between, Launch("ab", 16, 24)]

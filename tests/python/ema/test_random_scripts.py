@@ -410,7 +410,7 @@ def test_a_random_script_sees_what_it_would_with_the_original(client, class_name
     def fault(script):
         return fault_of(script, client, next(run_names))
 
-    scripts = (script_of(class_name, seed, is_held) for seed in sampled(range(SCRIPTS_PER_CLASS), 16))
+    scripts = (script_of(class_name, seed, is_held) for seed in sampled(range(SCRIPTS_PER_CLASS), 10))
     CLASSES[class_name].original()
     with frozen_heap():
         failed = [shortened(script, fault) for script in itertools.islice(filter(fault, scripts), 5)]

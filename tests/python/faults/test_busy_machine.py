@@ -287,7 +287,6 @@ ema.close()
 
 
 @pytest.mark.long
-@pytest.mark.quick("nodes")
 @need_gloo
 @pytest.mark.skipif(torch.__version__ < (2, 6), reason="this PyTorch has no fully_shard")
 @pytest.mark.parametrize("layout", ["replicas", "shards", "nodes"])

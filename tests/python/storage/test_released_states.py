@@ -13,6 +13,8 @@ from state_files import read_weights, stored_weights
 
 STATES = ROOT / "tests/vectors/states"
 RELEASES = sorted(path.stem for path in STATES.glob("*.json"))
+# `make check` takes the oldest release, the first one with scores, and the last one.
+QUICK = "c8bf70f", "da85fdf", (ROOT / "tests/released").read_text()[:7]
 
 
 class Opened:
@@ -68,7 +70,7 @@ def base_of(value):
     return value // 100
 
 
-@pytest.fixture(params=RELEASES)
+@pytest.fixture(params=[pytest.param(one, marks=[] if one in QUICK else pytest.mark.long) for one in RELEASES])
 def opened(request, tmp_path):
     state = Opened(request.param, tmp_path)
     state.daemon.start()

@@ -203,7 +203,7 @@ run_as_on_ubuntu = +@gcc=$$(tests/setup.sh gcc $(1)) && $$gcc/bin/gcc --version 
 check: ## First steps: installs missing packages, builds, and runs the quick tests and lints
 	@echo "make check installs what is missing of Debian's build and test tools (up to 2 GB; as root, with Chromium and Prometheus),"
 	@echo "and of PyTorch and pytest in .venv (up to 6 GB). That and the build take about 5 minutes the first time."
-	@echo "The tests then take about 5 minutes on 2 cores, with the seed $(EMAD_TEST_BASE_SEED)."
+	@echo "The tests then take about 6 minutes on 2 cores, with the seed $(EMAD_TEST_BASE_SEED)."
 	$(call set_up,lint,web network $(filter-out $(omitted),browser))
 	$(call run_with_python,$(filter-out $(omitted),python lint integration unit replay),EMAD_TEST_WITHOUT=long$(comma)slowest$(comma)$(EMAD_TEST_WITHOUT))
 check-build: ## Quick tests: installs missing packages and builds what the tests of the running daemon share, but runs nothing

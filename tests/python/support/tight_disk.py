@@ -103,7 +103,12 @@ class Disk:
 
     def best(self, metric="accuracy"):
         with self.client.view(NAME, best=metric) as view:
-            return view.step
+            step = view.step
+        # The daemon closes the reader's file in the background. Until then, deleting the file frees nothing.
+        deadline, opened = time.monotonic() + WAIT_SECONDS, f"/proc/{self.process.process.pid}/fd"
+        while subprocess.run(["find", opened, "-lname", "*.safetensors*"], capture_output=True, check=False).stdout:
+            assert time.monotonic() < deadline
+        return step
 
     def close(self):
         if self.client:

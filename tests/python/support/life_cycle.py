@@ -152,6 +152,10 @@ class Episode:
             if not (self.is_full and (error.code == -errno.ENOSPC or isinstance(error, emad.LimitError))):
                 raise
             self.note("refused")
+        if self.is_full:
+            # A run that finds no room may give up all versions but its best one and those under evaluation.
+            for run in (run for reference in self.names.values() for run in reference.runs):
+                run.records = [version for version in run.records if version is run.best]
         return True
 
     def note(self, *details):
@@ -561,9 +565,6 @@ class Episode:
             while True:
                 filler.write(bytes(1 << 20))
         self.is_full = True
-        # A run that finds no room may give up all versions but its best one and those under evaluation.
-        for run in (run for reference in self.names.values() for run in reference.runs):
-            run.records = [version for version in run.records if version is run.best]
         for evaluation in self.evaluations.values():
             evaluation.is_kept = evaluation.is_kept and not evaluation.score_count
 

@@ -4,6 +4,7 @@ import json
 import signal
 
 import emad.migrate
+import emad.torch
 import numpy as np
 import pytest
 import torch
@@ -84,6 +85,38 @@ def test_publish_writes_what_emactl_writes_with_the_same_options(client, daemon,
         assert run("publish", name, "--like", like.path, "--to", tmp_path / "b", *words).returncode == 0
     ours, theirs = ({file.name: file.read_bytes() for file in tmp_path.glob(f"{to}/weight_v*/model*")} for to in "ab")
     assert ours == theirs != {}
+
+
+def test_the_first_value_outside_a_range_is_refused(client, name, tmp_path):
+    model, file = torch.nn.Linear(1, 1), tmp_path / "weights.safetensors"
+    emad.migrate.save(model.state_dict(), "safetensors", file)
+    wrong = [{"every": 0}, {"posthoc": 0}, {"device_buffer": -1}, {"policy": "other"}, {"weights": 1}]
+    for call, *arguments, options in [
+        *((emad.torch.ModelEMA, model, {"client": client, **options}) for options in wrong),
+        (emad.torch.ModelEMA, model, {"client": client, "decay": torch.ones(2)}),
+        (client.watch, name, {"every": 0}),
+        (client.tune, name, float, {"std_range": (0, 0.1)}),
+        (client.tune, name, float, {"trials": 2}),
+        (client.view, name, {"run": "0" * 16, "step": 1}),
+        (client.view, name, {"run": "0" * 16, "min_step": 1}),
+        (client.rollback, name, {"run": "0" * 16, "dry_run": True}),
+        (client.show, name, {"timeout": -0.5}),
+        (emad.migrate.load, file, {"key": "model"}),
+        (emad.merge, [file], None, {"key": "model"}),
+        (emad.merge, [file], None, {"weights": "1"}),
+    ]:
+        with pytest.raises((TypeError, ValueError)):
+            call(*arguments, **options)
+
+
+@pytest.mark.parametrize("options", [{"decay": torch.tensor([0.5])}, {"device_buffer": 0}, {"posthoc": 1}])
+def test_the_last_value_inside_it_is_taken(client, name, options):
+    model = torch.nn.Linear(1, 1)
+    with emad.torch.ModelEMA(model, **{"decay": 0.5, "tau": 1e-9, "name": name, "client": client, **options}) as ema:
+        wanted = model.bias.item() + 1
+        model.bias.data += 2
+        ema.update(model)
+        assert ema.ema.bias.item() == pytest.approx(wanted)
 
 
 CALLS = {

@@ -49,11 +49,11 @@ def lightning(state, **more):
     }
 
 
-def lit_ema(prefix="model."):
+def lit_ema(prefix="model.", updates=7):
     buffers = {f"model_ema.{name.replace('.', '')}": tensor for name, tensor in PARAMETERS.items()}
     return {
         **prefixed(prefix, WEIGHTS), **buffers, "model_ema.decay": torch.tensor(0.9999),
-        "model_ema.num_updates": torch.tensor(7, dtype=torch.int32),
+        "model_ema.num_updates": torch.tensor(updates, dtype=torch.int32),
     }  # fmt: skip
 
 
@@ -104,6 +104,10 @@ CHECKPOINTS = {
     ),
     "basicsr": ({"params": WEIGHTS, "params_ema": AVERAGE}, AVERAGE, None, None, None),
     "stable-diffusion": (lightning(lit_ema()), PARAMETERS, 7, 90, "torch-ema:decay=0.9999"),
+    "stable-diffusion-at-first": (lightning(lit_ema(updates=0)), PARAMETERS, 0, 90, "torch-ema:decay=0.9999"),
+    "stable-diffusion-without-count": (
+        lightning(lit_ema(updates=-1)), PARAMETERS, 0, 90, "torch-ema:decay=0.9999,use_num_updates=0",
+    ),
     "k-diffusion": (
         {"model": WEIGHTS, "model_ema": AVERAGE, "ema_sched": WARMUP, "step": 90}, AVERAGE, 7, 90, "k-diffusion:gamma=2,power=0.75,max=0.999",
     ),
@@ -679,3 +683,29 @@ def test_weights_are_not_taken_if_an_average_may_lie_beside_them(tmp_path):
     with pytest.raises(emad.ArgumentError, match=r"name one of ema_model\.pt, model\.safetensors"):
         emad.migrate.load(tmp_path)
     assert_same(emad.migrate.load(tmp_path / "ema_model.pt").tensors, AVERAGE)
+
+
+ONE, TWO = torch.ones(2), torch.full((2,), 2.0)
+LAYER = {"n_averaged": torch.tensor(7), "module.weight": TWO}
+EDGES = [  # A state, the arguments of load(), and the tensors and the count that it finds. The EMA's values are TWO.
+    ({"ema_w": TWO, "w": ONE}, {}, ["w"], None),
+    ({"w_ema": TWO, "w": ONE}, {}, ["w"], None),
+    ({"a.weight": ONE, "b.weight": ONE} | prefixed("a_ema.", LAYER) | prefixed("b_ema.", LAYER), {}, ["a.weight", "b.weight"], 7),
+    (mmcv({"a.w": ONE, "a.x": TWO}, {"a.w": TWO}), {"key": "state_dict.ema_"}, ["a.w", "a.x"], None),
+    (types.SimpleNamespace(state_dict=lambda: {"w": TWO}), {}, ["w"], None),
+    ({"own": torch.nn.ParameterDict({"w": torch.nn.Parameter(TWO)})}, {"key": "own"}, ["w"], None),
+]  # fmt: skip
+
+
+@pytest.mark.parametrize(("state", "options", "names", "updates"), EDGES, ids=map(str, range(len(EDGES))))
+def test_the_smallest_average_of_each_form_is_found(state, options, names, updates):
+    loaded = emad.migrate.load(state, **options)
+    assert_same(loaded.tensors, dict.fromkeys(names, TWO))
+    assert loaded.updates == updates
+
+
+@pytest.mark.parametrize("updates", [0, 1])
+def test_a_state_for_ema_pytorch_is_initialized_from_its_first_update(tmp_path, updates):
+    emad.migrate.save(AVERAGE, "ema-pytorch", tmp_path / "ema.pt", updates=updates)
+    state = torch.load(tmp_path / "ema.pt")
+    assert (state["step"], state["initted"]) == (updates, updates > 0)

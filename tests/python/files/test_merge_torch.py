@@ -3,6 +3,7 @@
 import argparse
 import copy
 import enum
+import functools
 import json
 import logging
 import os
@@ -78,6 +79,7 @@ def checkpoint(step):
 def save(states, is_zip=True, names=None):
     names = names or [f"{number}.pt" for number in range(len(states))]
     for state, name in zip(states, names):
+        os.makedirs(os.path.dirname(name) or ".", exist_ok=True)
         torch.save(state, name, _use_new_zipfile_serialization=is_zip)
     return list(names)
 
@@ -156,6 +158,52 @@ def test_weights_are_found_by_their_shapes_and_a_replay_buffer_is_left_alone():
     assert_mean(found, lists)
     for key in ("replay_buffer", "rollouts", "losses"):
         torch.testing.assert_close(merged[key], states[-1][key], rtol=0, atol=0)
+
+
+ENTRIES = [  # An entry beside a model whose shapes are (3, 4) and (3,), the key to merge, and whether it is averaged.
+    (["net", "gain"], (2,), None, True),
+    (["net", "loss"], (1,), None, False),
+    (["statistics", "mean"], (3,), None, False),
+    (["statistics", "copy"], (3, 4), None, True),
+    (["optimizer.state.exp_avg.weight"], (3, 4), None, False),
+    (["loss"], (), ".", True),
+    (["model", "optimizer", "moment"], (3, 4), "model", False),
+    (["model", "optimizer", "moment"], (3, 4), "model.optimizer", True),
+]
+
+
+@pytest.mark.parametrize(("path", "shape", "key", "is_averaged"), ENTRIES)
+def test_an_entry_is_averaged_if_it_is_a_weight_or_the_key_names_it(path, shape, key, is_averaged):
+    def holder(state):
+        return functools.reduce(lambda part, name: part.setdefault(name, {}), path[:-1], state)
+
+    states = [{"model": network().state_dict()} for _ in range(2)]
+    for state, value in zip(states, (1.0, 3.0)):
+        holder(state)[path[-1]] = torch.full(shape, value)
+    emad.merge(save(states), "merged.pt", key=key)
+    assert holder(load("merged.pt"))[path[-1]].equal(torch.full(shape, 2.0 if is_averaged else 3.0))
+
+
+EMPTY, ZERO_3 = torch.ones(0), {"ds_config": {"zero_optimization": {"stage": 3}}}
+WHOLE_FILES = [  # The contents of a file, as a function of its step, and whether they can be merged.
+    (lambda step: {"param_groups": [], "state": {0: {"exp_avg": torch.rand(2, 2)}}}, False),
+    (lambda step: {"a.weight": EMPTY, "norm.weight": torch.rand(2)}, False),
+    (lambda step: {"a.weight": EMPTY, "b.weight": torch.rand(2, 2)}, True),
+    (lambda step: {"a.weight": EMPTY, "b.weight": torch.rand(2, 2), **ZERO_3}, False),
+    (lambda step: {"weight": torch.rand(2), "codes": torch.full((2, 2), step, dtype=torch.int8)}, False),
+    (lambda step: {"weight": torch.rand(2), "codes": torch.full((2,), step, dtype=torch.int8)}, True),
+    (lambda step: {"weight": torch.rand(2), "codes": torch.full((2, 2), step)}, True),
+]
+
+
+@pytest.mark.parametrize(("state_of", "is_merged"), WHOLE_FILES, ids=map(str, range(len(WHOLE_FILES))))
+def test_optimizers_placeholders_and_quantized_codes_are_no_weights(state_of, is_merged):
+    states = [state_of(step) for step in range(2)]
+    if is_merged:
+        emad.merge(save(states), "merged.pt")
+        assert_mean(load("merged.pt"), states)
+    else:
+        assert_refused(save(states), emad.ManifestError, None)
 
 
 def test_a_parameter_beside_the_model_is_averaged_and_a_loss_is_not():
@@ -255,11 +303,22 @@ def test_a_dtype_converts_the_weights_alone():
         (["e10", "e8", "e9"], [{}, {"step": 1}, {}], ["e8", "e9", "e10"]),
         (["b10", "b9", "b11"], [{"epoch": 1}, {"epoch": 1}, {"epoch": 0}], ["b11", "b9", "b10"]),
         ("cab", [{}] * 3, "cab"),
+        ("ab", [{"step": torch.tensor([3, 4])}, {"step": torch.tensor([1, 2])}], "ab"),
+        ("ab", [{"step": 2**63}, {"step": 1}], "ab"),
+        (["epoch2/m", "epoch1/m"], [{"step": 1}, {"step": 5}], ["epoch1/m", "epoch2/m"]),
     ],
 )
 def test_files_are_ordered_by_step_and_then_by_name(names, facts, order):
     made = emad.merge(save([{"model": network().state_dict(), **one} for one in facts], names=names), None)
     assert [part.path for part in made.parts] == list(order)
+
+
+def test_the_steps_and_the_count_of_the_sources_are_reported():
+    files = save([{"weight": torch.rand(2), "epoch": 4 + step, "step": step} for step in range(3)], names="abc")
+    assert [part.step for part in emad.merge(files, None).parts] == [0, 1, 2]
+    assert [part.step for part in emad.merge(files[2:], None).parts] == [2]
+    emad.merge(files, "merged.safetensors", weights=[0, 0.5, 0.5])
+    assert map_safetensors("merged.safetensors")[1]["emad.sources"] == "2"
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
@@ -314,6 +373,16 @@ def test_a_file_that_is_cut_anywhere_is_refused(is_zip, tmp_path):
     for size in (*range(0, len(whole), len(whole) // 13), len(whole) - 1):
         (tmp_path / files[0]).write_bytes(whole[:size])
         assert_refused(files, emad.CorruptError, f"'{files[0]}'")
+
+
+@pytest.mark.parametrize(("entry", "content"), [("data.pkl", None), ("byteorder", b"big"), ("data/0", bytes(15))])
+def test_an_archive_with_a_wrong_entry_is_refused(entry, content):
+    (good,) = save([{"weight": torch.rand(4)}])
+    with zipfile.ZipFile(good) as source, zipfile.ZipFile("bad.pt", "w") as bad:
+        entries = {name.partition("/")[2]: source.read(name) for name in source.namelist()} | {entry: content}
+        for name in filter(entries.get, entries):
+            bad.writestr(f"bad/{name}", entries[name])
+    assert_refused([good, "bad.pt"], emad.CorruptError, "bad.pt")
 
 
 @pytest.mark.filterwarnings("ignore")
@@ -538,6 +607,10 @@ def test_distributed_checkpoints_run_no_code_and_must_be_whole(dcp, tmp_path):
     emad.merge(["a", "b"], "merged.safetensors", key="model")
     assert_mean(load("merged.safetensors"), states)
     assert not os.path.exists("ran")
+    index = next(index for index in metadata.storage_data if index.fqn.startswith("model."))
+    metadata.storage_data[type(index)(index.fqn, [1] * len(index.offset))] = metadata.storage_data[index]
+    (tmp_path / "a/.metadata").write_bytes(pickle.dumps(metadata))
+    assert_refused(["a", "b"], emad.CorruptError, None, "other.safetensors", key="model")
     (data,) = tmp_path.glob("a/*.distcp")
     os.truncate(data, data.stat().st_size - 1)
     assert_refused(["a", "b"], emad.CorruptError, "cut short", "other.safetensors", key="model")

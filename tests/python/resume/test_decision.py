@@ -228,6 +228,14 @@ TABLE = {
         (Facts("use", ALIKE, optimizer="stepped", optimizer_steps=8), Action.CONTINUE, Reason.UNKNOWN_WEIGHTS, 8, 0),
     "similar weights at the step of a version roll back to it":
         (Facts("use", ALIKE, optimizer="stepped", optimizer_steps=4), Action.ROLL_BACK, Reason.UNKNOWN_WEIGHTS, 4, 4),
+    "similar weights of the last step need no version of it":
+        (Facts("use", Run(8, resembles=True), optimizer="stepped", optimizer_steps=8),
+         Action.CONTINUE, Reason.UNKNOWN_WEIGHTS, 8, 0),
+    "similar weights between two versions roll back to the earlier one if every step was copied":
+        (Facts("use", GAPS, optimizer="stepped", optimizer_steps=7), Action.ROLL_BACK, Reason.UNKNOWN_WEIGHTS, 7, 4),
+    "optimizer one copy ahead of the run does not set the count":
+        (Facts("use", GAPS, optimizer="stepped", optimizer_steps=12, every=4),
+         Action.CONTINUE, Reason.UNKNOWN_WEIGHTS, 8, 0),
     "state of step 0 starts a new run":
         (Facts("use", Run(8, lineage="same"), loaded=Loaded(0, 0)), Action.START_NEW, Reason.OTHER_STATE, 0, 0),
     "state without a count takes none from the run with resume never":
@@ -312,6 +320,7 @@ def test_the_archived_run_with_the_best_evidence_comes_back():
         (Facts("use", Run(0, Match.NEWEST), mismatch="tensors"), True, False, True),
         (Facts("use", FIRST), True, True, False),
         (Facts("use", Run(1)), True, False, True),
+        (Facts("use", FIRST, updates=1), False, True, False),
         (Facts("use", NEWEST, optimizer="fresh"), False, True, False),
         (Facts("use", NEWEST, resume="never"), False, True, True),
         (Facts("use", ALIKE, optimizer="stepped"), True, False, False),

@@ -275,7 +275,7 @@ def play_all(bench, start, depth):
     return len(orders)
 
 
-@pytest.mark.parametrize("depth", [4, pytest.param(6, marks=pytest.mark.long)])
+@pytest.mark.parametrize("depth", [5, pytest.param(6, marks=pytest.mark.long)])
 @pytest.mark.parametrize("start", ["new", "stored", "training"])
 def test_no_rank_waits_for_itself_and_each_reads_what_the_guide_says(monkeypatch, start, depth):
     assert play_all(Bench(monkeypatch), start, depth) > 3**depth

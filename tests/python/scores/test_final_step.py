@@ -60,6 +60,7 @@ def test_the_final_step_outlives_the_daemon_but_not_a_rollback(own_daemon, run):
         assert client.show("net")["final_step"] is None
 
 
+@pytest.mark.quick
 def test_it_ends_if_the_last_push_was_refused(client, name):
     weights = {"w": np.ones(2, np.float32)}
     with client.trainer(name, weights) as trainer:

@@ -96,6 +96,18 @@ class LoadingItself(Renamed):
         keys.missing_keys[:] = [key for key in keys.missing_keys if not key.endswith("both")]
 
 
+class Tiny(Plain):
+    """Its tensors have the sizes and the dtype that comparisons with 0 and 1 single out."""
+
+    def __init__(self):
+        super().__init__()
+        self.gains = nn.ParameterList(torch.rand(shape) for shape in ((), (1,), (1, 1)))
+        self.register_buffer("scale_bytes", torch.ones(3).to(getattr(torch, "float8_e4m3fn", torch.half)))
+
+    def forward(self, x):
+        return super().forward(x) * sum(self.gains)
+
+
 class Shadowing(Plain):
     def __init__(self):
         super().__init__()
@@ -156,7 +168,7 @@ def stages():
 CONVERTING = {kind.__name__: kind for kind in (Split, Fused, Gathered, Renamed, Transposed, LoadingItself)}
 MODELS = {
     **CONVERTING,
-    **{kind.__name__: kind for kind in (Plain, Shadowing, ReturningNothing, AlwaysStrict, DistributedDataParallel)},
+    **{kind.__name__: kind for kind in (Plain, Tiny, Shadowing, ReturningNothing, AlwaysStrict, DistributedDataParallel)},
     "stages": stages,
     "wrapped stages": lambda: [ReturningNothing(stage) for stage in stages()],
     "one stage": lambda: [Plain()],
@@ -240,3 +252,4 @@ class WithList(torch.optim.Optimizer):
 
 
 OPTIMIZERS = {"Adam": adam, **{kind.__name__: kind for kind in (Container, ByName, Chained, WithList)}}
+OPTIMIZERS["stateless"] = lambda parameters: torch.optim.SGD(parameters, 0.02)

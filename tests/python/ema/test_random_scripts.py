@@ -30,6 +30,7 @@ pytestmark = [
 ]
 
 SCRIPTS_PER_CLASS = 400
+LOSSES = itertools.count()
 
 
 class YoloEMA:
@@ -165,6 +166,24 @@ class Job:
 
     def count(self, _):
         return self._use.counter and int(getattr(self._ema, self._use.counter))
+
+    def assign(self, number):
+        counter = self._use.counter
+        if counter == "step":  # help(emad.torch) names what differs before the first update, and for n_averaged=0.
+            self.train(0)
+        if counter in ("n_averaged", "step"):
+            getattr(self._ema, counter).fill_(1 + number % 3)
+        elif counter:
+            setattr(self._ema, counter, 3 - number % 4)
+
+    def serve(self, number):
+        """Trains, and returns what another process reads then: the newest version, or the best one."""
+        self.train(number)
+        if not self._options:
+            return sorted(map(str, plain(list(self._use.tensors(self._ema)))))
+        self._ema.score(loss=-next(LOSSES), wait=number % 3 == 0) if number % 2 else self._ema.flush()
+        with self._options(None)["client"].view(self._ema.name, best="loss" if number % 2 else None) as view:
+            return sorted(str(one.tolist()) for one in view.state_dict().values() if one.is_floating_point())
 
     def save(self, _):
         states = self._model.state_dict(), self._optimizer.state_dict(), self._use.save(self._ema)
@@ -351,8 +370,13 @@ def script_of(class_name, seed, is_held=False):
     chance = random.Random(f"{class_name} {seed}")
     weights = HELD_ACTIONS if is_held else ACTIONS
     actions = chance.choices(list(weights), list(weights.values()), k=chance.randint(4, 14))
-    actions = [(action, chance.randrange(1000)) for action in (*actions, "read", "train", "read", "count")]
-    return Script(class_name, chance.random() < 0.75, chance.random() < 0.8, actions, is_held)
+    actions = [(action, chance.randrange(1000)) for action in (*actions, "read", "serve", "read", "count")]
+    script = Script(class_name, chance.random() < 0.75, chance.random() < 0.8, actions, is_held)
+    # Between the deletion of its model and the next update, torch_ema's class may refuse to save what is assigned.
+    is_fixed = is_held or "delete_model" in dict(actions)
+    for action in chance.sample(["assign", "serve"], 0 if is_fixed else chance.randrange(3)):
+        actions.insert(chance.randrange(len(actions) - 3), (action, chance.randrange(1000)))
+    return script
 
 
 def play(script, options):
@@ -366,7 +390,8 @@ def fault_of(script, client, name):
 
     def options(optimizer):
         optimizer = optimizer if script.gives_optimizer else None
-        return {"client": client, "optimizer": optimizer, "name": name if script.gives_name else None}
+        given = {"client": client, "optimizer": optimizer, "name": name if script.gives_name else None}
+        return given | {"profiles": {"slow": "swa"}} if len(script.actions) % 3 == 0 else given
 
     wanted = play(script, None)
     with warnings.catch_warnings(record=True) as heard:
@@ -426,6 +451,7 @@ def test_a_random_script_with_a_submodule_sees_what_it_would_with_the_original(c
     ("class_name", "actions"),
     [
         ("ModelEmaV3", "save train restart train read"),
+        *((name, "assign save restart train read") for name in CLASSES),
         ("ExponentialMovingAverage", "delete_model edit read train read"),
         ("ExponentialMovingAverage", "save delete_model train load train read"),
     ],

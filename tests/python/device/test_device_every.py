@@ -153,6 +153,7 @@ def test_a_state_without_metadata_from_between_two_snapshots_keeps_the_scores(de
 
 @not_real
 @pytest.mark.long
+@pytest.mark.quick
 def test_a_large_model_gets_a_second_stage_only_if_one_keeps_the_device_idle(device, own_daemon, name, monkeypatch):
     monkeypatch.setattr(emad._trainer, "_TWO_STAGES_BYTES_MAX", 0)
     monkeypatch.setattr(emad._device.push, "_STALLS_MAX", 3)

@@ -121,6 +121,7 @@ def check_bits():
 @pytest.mark.skipif(
     torch.__version__ < (2, 8) or not dist.is_available(), reason="this PyTorch cannot shard in these ways on a CPU"
 )
+@pytest.mark.quick
 def test_no_call_has_more_than_two_pieces_in_a_collective(tmp_path):
     from nodes import (
         running_nodes,  # not in the ranks, which do not have the tests' helpers

@@ -51,6 +51,7 @@ def score_on_rank_1(ema, client):
     return {name: one["best"]["model"] for name, one in client.scores(ema.name).items()}
 
 
+@pytest.mark.quick
 def test_a_copy_keeps_the_metrics_that_rank_0_lacks(tmp_path):
     reports = Cluster(tmp_path, "home").launch(Launch("ab", 0, 8, "ddp", scores={4: 1}, before_close=score_on_rank_1))
     assert reports[1]["result"] == {"loss": f"{NAME}@4", "accuracy": f"{NAME}+rank1@8"}

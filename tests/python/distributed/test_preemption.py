@@ -181,6 +181,7 @@ LIVES = {
 @pytest.mark.long
 @pytest.mark.parametrize("parallelism", ["fsdp", "ddp"])
 @pytest.mark.parametrize("life", LIVES)
+@pytest.mark.quick("a node is killed before its first checkpoint-fsdp")
 def test_a_life_that_is_seldom_drawn(tmp_path, life, parallelism):
     play(tmp_path, "local", [replace(one, parallelism=parallelism, options=POSTHOC) for one in LIVES[life]])
 
@@ -188,6 +189,7 @@ def test_a_life_that_is_seldom_drawn(tmp_path, life, parallelism):
 @pytest.mark.long
 @pytest.mark.parametrize("ema_class", ["ModelEMA", "AveragedModel", "EMAModel", "EMA"])
 @pytest.mark.parametrize("model_kind", ["bfloat16", "frozen and tied", "unusual buffers", "activation checkpointing"])
+@pytest.mark.quick("bfloat16-AveragedModel")
 def test_the_shards_of_each_class_and_model_move_to_other_nodes(tmp_path, ema_class, model_kind):
     launches = [
         Launch("ab", 0, 16, saves=[12], scores={8: 2, 16: 1}, is_killed=True),

@@ -186,7 +186,7 @@ def test_a_run_that_is_no_longer_sharded_is_read_and_removed_whole(cluster, refe
         pytest.param("cb", {"resume": "adapt", "former_urls": ["node://2"]}, marks=pytest.mark.long),
         ("cb", {"resume": "adapt"}),
         pytest.param("cb", {"resume": "must"}, marks=pytest.mark.long),
-        pytest.param("d", {"resume": "adapt"}, marks=pytest.mark.long),
+        ("d", {"resume": "adapt"}),
     ],
 )
 def test_without_a_state_a_smaller_job_takes_the_shards_of_the_nodes_that_have_left(cluster, hosts, options):
@@ -203,6 +203,7 @@ def test_without_a_state_a_smaller_job_takes_the_shards_of_the_nodes_that_have_l
 
 @pytest.mark.long
 @pytest.mark.parametrize("hosts, ranks_per_node", [("a", 2), ("ab", 1)])
+@pytest.mark.quick("a-2")
 def test_a_first_job_that_loads_another_librarys_ema_misses_no_scores(login, hosts, ranks_per_node):
     launch = Launch(hosts, 100, 102, "ddp", ranks_per_node, script=requeued_rank.train_from_foreign_state)
     for report in login.launch(launch):

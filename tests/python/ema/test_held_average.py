@@ -85,7 +85,8 @@ if hasattr(torch, "func"):  # not in Debian's
     )
 
 
-@pytest.mark.parametrize("way", READS)
+@pytest.mark.parametrize("way", [pytest.param(way, marks=[pytest.mark.long] * (way == "a script")) for way in READS])
+@pytest.mark.quick("ModelEMA-a script")
 def test_a_module_that_is_held_has_the_latest_average(client: Any, name: str, kind: Kind, way: str) -> None:
     model, x = Net(), torch.randn(2, 3)
     with kind.make(model, name=name, client=client) as ema:

@@ -469,6 +469,8 @@ def modes_in(folder):
 
 
 @pytest.mark.parametrize("gone", [["emad.sock"], ["attach.sock"], ["emad.pid"], None], ids=lambda gone: str(gone and gone[0]))
+@pytest.mark.long
+@pytest.mark.quick("None")
 def test_what_a_cleaner_takes_from_the_runtime_directory_is_made_again(bare, tmp_path, reference, gone):
     runtime = tmp_path / "run"
     daemon = bare()

@@ -88,6 +88,8 @@ STORED_OTHERWISE = [
 )
 @pytest.mark.parametrize("has_header", [True, False])
 @pytest.mark.filterwarnings("ignore:.*lacks the profiles")
+@pytest.mark.long
+@pytest.mark.quick("True-0-options2", "True-1-options10", "False-2-options5", "False-0-options7", "False-1-options12")
 def test_a_script_with_other_profiles_changes_them_only_when_it_trains(client, name, index, has_header, options):
     def loaded(name):
         model = torch.nn.Sequential(torch.nn.Linear(3, 3), torch.nn.BatchNorm1d(3))

@@ -175,6 +175,8 @@ def test_the_exit_status_says_whether_the_final_checkpoint_was_written(process, 
 
 
 @pytest.mark.filterwarnings("ignore:.*(checkpoints are failing|was not written)")
+@pytest.mark.long
+@pytest.mark.quick("Full")
 def test_training_goes_on_while_the_disk_is_away_and_the_checkpoint_is_made_up_for(process, trouble, emactl):
     process.start(trouble.path)
     with emad.Client(process.url) as client:

@@ -168,7 +168,8 @@ def stages():
 CONVERTING = {kind.__name__: kind for kind in (Split, Fused, Gathered, Renamed, Transposed, LoadingItself)}
 MODELS = {
     **CONVERTING,
-    **{kind.__name__: kind for kind in (Plain, Tiny, Shadowing, ReturningNothing, AlwaysStrict, DistributedDataParallel)},
+    **{kind.__name__: kind for kind in (Plain, Shadowing, ReturningNothing, AlwaysStrict, DistributedDataParallel)},
+    "Tiny": Tiny,
     "stages": stages,
     "wrapped stages": lambda: [ReturningNothing(stage) for stage in stages()],
     "one stage": lambda: [Plain()],

@@ -100,8 +100,8 @@ soak_jobs := crash:$(B)/tests/integration/test_soak share:tests/python/storage/t
 systemd_jobs := $(patsubst %,systemd:%,$(shell grep -l '^import machine' tests/systemd/*.py))
 python_tests := $(filter-out tests/python/integrations/% tests/python/stacks/%,$(wildcard tests/python/*/test_*.py))
 marked = $(shell grep -l 'pytest\.mark\.$(1)\b' $(python_tests))
-# Several pytests that share these files out.
-shares = $(foreach n,$(shell seq $$((2 * $(JOBS))) | head -n 8),share:$(subst $(space),:,$(strip $(1))))
+# Several pytests that share these files out. They often wait for a daemon, so there are more of them than CPUs.
+shares = $(foreach n,$(shell seq $$((2 * $(JOBS) + 1)) | head -n 8),share:$(subst $(space),:,$(strip $(1))))
 kill_jobs := $(patsubst %,share:%,$(call marked,kill))
 # Its tests make build/wheel anew, which check-jobs and check-distributions install. So they never run beside these targets.
 wheel_file := tests/python/release/test_wheel.py

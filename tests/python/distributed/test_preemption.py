@@ -181,7 +181,6 @@ LIVES = {
 @pytest.mark.long
 @pytest.mark.parametrize("parallelism", ["fsdp", "ddp"])
 @pytest.mark.parametrize("life", LIVES)
-@pytest.mark.quick("a node is killed before its first checkpoint-fsdp")
 def test_a_life_that_is_seldom_drawn(tmp_path, life, parallelism):
     play(tmp_path, "local", [replace(one, parallelism=parallelism, options=POSTHOC) for one in LIVES[life]])
 

@@ -177,6 +177,8 @@ READS: dict[str, tuple[type, Callable[..., torch.Tensor]]] = {
 
 @pytest.mark.skipif(not CAN_COMPILE, reason="this torch has no compile")
 @pytest.mark.parametrize("way", READS)
+@pytest.mark.long
+@pytest.mark.quick("a call", "its module", "its state")
 def test_a_compiled_step_may_read_the_average(client: Any, name: str, model: WithBuffers, way: str) -> None:
     kind, read = READS[way]
     images = torch.randn(4, 1, 6, 6)

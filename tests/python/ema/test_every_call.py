@@ -222,16 +222,16 @@ def test_each_call_has_the_effect_that_it_has_in_the_original(client, class_name
     compare(client, class_name, arguments, CALLS[class_name], 5)
 
 
+@pytest.mark.parametrize("is_crossed", [False, pytest.param(True, marks=pytest.mark.long)])
 @pytest.mark.parametrize("updates", [0, 1])
 @pytest.mark.parametrize(("class_name", "index"), [(key, i) for key in CALLS for i in range(len(CALLS[key]))])
-def test_that_also_holds_before_and_after_the_first_update(client, class_name, index, updates):
+def test_that_also_holds_before_and_after_the_first_update(client, class_name, index, updates, is_crossed):
     def call(ema, model):
         if class_name == "ExponentialMovingAverage":
             ema.store()  # Some calls restore.
         return CALLS[class_name][index](ema, model)
 
-    for arguments in ARGUMENTS[class_name][:2]:
-        compare(client, class_name, arguments, [call], updates)
+    compare(client, class_name, ARGUMENTS[class_name][updates == is_crossed], [call], updates)
 
 
 @pytest.mark.parametrize("decay", [0, 1])

@@ -686,11 +686,11 @@ def test_weights_are_not_taken_if_an_average_may_lie_beside_them(tmp_path):
 
 
 ONE, TWO = torch.ones(2), torch.full((2,), 2.0)
-LAYER, LAYERS = {"n_averaged": torch.tensor(7), "module.weight": TWO}, {"a.weight": ONE, "b.weight": ONE}
+LAYER, WEIGHTS_OF_TWO = {"n_averaged": torch.tensor(7), "module.weight": TWO}, {"a.weight": ONE, "b.weight": ONE}
 EDGES = [  # A state, the arguments of load(), and the tensors and the count that it finds. The EMA's values are TWO.
     ({"ema_w": TWO, "w": ONE}, {}, ["w"], None),
     ({"w_ema": TWO, "w": ONE}, {}, ["w"], None),
-    (LAYERS | prefixed("a_ema.", LAYER) | prefixed("b_ema.", LAYER), {}, [*LAYERS], 7),
+    (WEIGHTS_OF_TWO | prefixed("a_ema.", LAYER) | prefixed("b_ema.", LAYER), {}, [*WEIGHTS_OF_TWO], 7),
     (mmcv({"a.w": ONE, "a.x": TWO}, {"a.w": TWO}), {"key": "state_dict.ema_"}, ["a.w", "a.x"], None),
     (types.SimpleNamespace(state_dict=lambda: {"w": TWO}), {}, ["w"], None),
     ({"own": torch.nn.ParameterDict({"w": torch.nn.Parameter(TWO)})}, {"key": "own"}, ["w"], None),

@@ -174,6 +174,8 @@ def test_steps_without_an_ema_are_one_warning(client, name):
 
 
 @pytest.mark.parametrize("gives", [True, False])
+@pytest.mark.long
+@pytest.mark.quick("False")
 def test_a_state_can_be_taken_in_a_signal_handler_at_any_line(client, name, gives):
     """The handler runs at the n-th line of the package that a step executes, for growing n, also inside the library's callbacks."""
     script, saved = Script(client, name, gives=gives), []

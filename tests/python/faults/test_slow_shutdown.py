@@ -16,7 +16,7 @@ import pytest
 from c_ranks import Job, host  # noqa: F401
 from conftest import SUPPORT, WAIT_SECONDS, sampled
 from emad._base import on_disk, restarts
-from holders import wait_until
+from life_cycle_checks import wait_until
 from warm_python import warm_python
 
 pytest.importorskip("torch")
@@ -116,7 +116,7 @@ class Service:
         with futures.ThreadPoolExecutor(1) as pool:
             during = pool.submit(call if moment == "into" else list)
             if name.startswith(STARTS_AND_LOADS):
-                wait_until(lambda: during.done() or self.refusals() > refusals)
+                wait_until(lambda: during.done() or self.refusals() > refusals, "an answer or a refusal")
             futures.wait([during], seconds)
             self.end_restart()
             during.result(WAIT_SECONDS)

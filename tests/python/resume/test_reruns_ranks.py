@@ -111,7 +111,7 @@ for one, options in ((name, {}), (name + "/new", {}), (name + "/auto", {"resume"
     if layout != "replicas":
         job.ema.state_dict()  # shards compare their weights only together; until then the count is a guess, with a warning
     job.check().train().end()
-for one in (name, name + "/untold"):  # the same without optimizer=
+for one in (name, name + "/untold") * hasattr(torch, "compile"):  # the same without optimizer=, which needs PyTorch 2
     Job(10).make(one, optimizer=None).load(Job(11).train()).train().end()
 
 for one in (name, name + "/late"):  # the same with an EMA that is read after some steps, and updated still later

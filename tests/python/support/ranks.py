@@ -21,6 +21,9 @@ need_dcp = pytest.mark.skipif(
 )
 
 
+need_fsdp2 = pytest.mark.skipif(torch.__version__ < (2, 6), reason="this torch has no public fully_shard()")
+
+
 def output_of(process, seconds):
     """Waits as long as it prints something within each `seconds`: on a busy machine many cases may take any time."""
     before = None

@@ -207,7 +207,8 @@ def test_all_ranks_hear_once_that_another_training_asks_for_their_name(begin, tm
 def run_script(nodes, name, *options, world=2):
     """What each rank of nodes_script.py says, in lines."""
     script = SUPPORT / "nodes_script.py"
-    return [text.splitlines() for text in run_ranks(None, [script, name, *options], world=world, nodes=nodes)]
+    said = run_ranks(None, [script, name, *options], world=world, nodes=nodes)
+    return [[line for line in text.splitlines() if not line.startswith("[Gloo]")] for text in said]  # as in PyTorch 2.8
 
 
 @pytest.mark.long

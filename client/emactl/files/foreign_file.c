@@ -115,20 +115,23 @@ int foreign_file_begin(struct foreign_file *file, const char *path, const char *
 
 /*
  * Takes the last line that the package has printed under its name. If the package has failed, any last line counts, because a
- * traceback ends with its error.
+ * traceback ends with its error. What libraries print at exit does not replace the package's own line.
  */
 static void sentence_take(struct foreign_file *file, bool has_failed)
 {
 	static const char NAME[] = "emad.migrate: ";
 	char line[sizeof(file->sentence)];
 	bool begins = true; /* false: this is the rest of a line that is too long */
+	bool takes_any = has_failed;
 
 	rewind(file->said);
 	while (fgets(line, sizeof(line), file->said)) {
 		const bool is_ours = strncmp(line, NAME, strlen(NAME)) == 0, ends = strchr(line, '\n') != NULL;
 
 		line[strcspn(line, "\n")] = '\0';
-		if (begins && line[0] != '\0' && (is_ours || has_failed))
+		if (is_ours || strstr(line, "Traceback (most recent call last)"))
+			takes_any = has_failed && !is_ours;
+		if (begins && line[0] != '\0' && (is_ours || takes_any))
 			strcpy(file->sentence, is_ours ? line + strlen(NAME) : line);
 		begins = ends;
 	}

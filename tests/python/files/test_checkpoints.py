@@ -690,6 +690,8 @@ LAYER, WEIGHTS_OF_TWO = {"n_averaged": torch.tensor(7), "module.weight": TWO}, {
 EDGES = [  # A state, the arguments of load(), and the tensors and the count that it finds. The EMA's values are TWO.
     ({"ema_w": TWO, "w": ONE}, {}, ["w"], None),
     ({"w_ema": TWO, "w": ONE}, {}, ["w"], None),
+    ({"net.xab": ONE, "net.a.b": ONE, "model_ema.ab": TWO, "model_ema.decay": ONE[0],
+      "model_ema.num_updates": LAYER["n_averaged"]}, {}, ["a.b"], 7),
     (WEIGHTS_OF_TWO | prefixed("a_ema.", LAYER) | prefixed("b_ema.", LAYER), {}, [*WEIGHTS_OF_TWO], 7),
     (mmcv({"a.w": ONE, "a.x": TWO}, {"a.w": TWO}), {"key": "state_dict.ema_"}, ["a.w", "a.x"], None),
     (types.SimpleNamespace(state_dict=lambda: {"w": TWO}), {}, ["w"], None),
@@ -698,10 +700,15 @@ EDGES = [  # A state, the arguments of load(), and the tensors and the count tha
 
 
 @pytest.mark.parametrize(("state", "options", "names", "updates"), EDGES, ids=map(str, range(len(EDGES))))
-def test_the_smallest_average_of_each_form_is_found(state, options, names, updates):
-    loaded = emad.migrate.load(state, **options)
-    assert_same(loaded.tensors, dict.fromkeys(names, TWO))
-    assert loaded.updates == updates
+def test_the_smallest_average_of_each_form_is_found(tmp_path, state, options, names, updates):
+    sources = [state]
+    if isinstance(state, dict) and not options:
+        sources += [tmp_path / "model.safetensors", tmp_path]
+        pytest.importorskip("safetensors.torch").save_file({key: one.clone() for key, one in state.items()}, sources[1])
+    for source in sources:
+        loaded = emad.migrate.load(source, **options)
+        assert_same(loaded.tensors, dict.fromkeys(names, TWO))
+        assert loaded.updates == updates
 
 
 @pytest.mark.parametrize("updates", [0, 1])

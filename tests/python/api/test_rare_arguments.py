@@ -8,7 +8,7 @@ import emad.torch
 import numpy as np
 import pytest
 import torch
-from conftest import WAIT_SECONDS
+from conftest import BUILD, WAIT_SECONDS
 from test_hugging_face import Folder
 
 HALF = {"ema": "constant:decay=0.5"}
@@ -34,6 +34,29 @@ def test_a_push_in_the_background_has_its_weight_and_the_latest_attributes(clien
         trainer.flush()
         with client.view(name) as view:
             assert (view["w"][0], view.attributes) == (1 - 0.5**2, {"epoch": 2})
+
+
+def test_a_closed_view_still_tells_what_it_had(client, name):
+    with client.trainer(name, weights(0), profiles="ema=swa") as trainer:
+        trainer.push(1, weights(1), loss=torch.ones((), requires_grad=True), wait=True)
+    with client.view(name, "ema") as counted, client.view(name) as listed:
+        assert list(listed) == ["w"]
+    assert (len(counted), len(listed), "w" in listed, "x" in listed) == (1, 1, True, False)
+
+
+def test_a_tensor_of_another_shape_is_refused_although_it_fits_in_the_same_memory(client, name):
+    tensors = {"w": np.ones((2, 3))}
+    with client.trainer(name, tensors, profiles=HALF) as trainer:
+        trainer.push(1, tensors, wait=True)
+        tensors["w"].resize((3, 2), refcheck=False)
+        for call in lambda: trainer.push(2, tensors), lambda: trainer.seed("ema", tensors, 1, 2):
+            with pytest.raises(ValueError):
+                call()
+
+
+def test_a_checkout_finds_its_own_library(run_python):
+    done = run_python("import emad; emad.Client().status(); print(open('/proc/self/maps').read())", EMAD_LIBRARY="")
+    assert str(BUILD / "libemad.so") in done.stdout
 
 
 def test_a_migration_takes_the_count_the_step_and_the_attributes_that_it_is_given(client, name, tmp_path):
@@ -94,6 +117,8 @@ def test_the_first_value_outside_a_range_is_refused(client, name, tmp_path):
     for call, *arguments, options in [
         *((emad.torch.ModelEMA, model, {"client": client, **options}) for options in wrong),
         (emad.torch.ModelEMA, model, {"client": client, "decay": torch.ones(2)}),
+        (emad.torch.ModelEMA, model, {"client": client, "weights": {"weight": torch.ones(1)}}),
+        (emad.torch.EMAModel, model.parameters(), {"client": client, "module": torch.nn.Linear(1, 1)}),
         (client.watch, name, {"every": 0}),
         (client.tune, name, float, {"std_range": (0, 0.1)}),
         (client.tune, name, float, {"trials": 2}),
@@ -102,6 +127,10 @@ def test_the_first_value_outside_a_range_is_refused(client, name, tmp_path):
         (client.rollback, name, {"run": "0" * 16, "dry_run": True}),
         (client.show, name, {"timeout": -0.5}),
         (emad.migrate.load, file, {"key": "model"}),
+        (emad.migrate.load, {"state_dict": {"v": model.bias}, "ema_state_dict": {"steps": 1, "module.w": 1}}, {}),
+        (emad.migrate.save, model.state_dict(), "torch-ema", file, {"updates": 1, "schedule": "torch-ema:cadence=2"}),
+        (emad.migrate.save, {"w": torch.ones(1, dtype=torch.cdouble)}, "safetensors", file, {}),
+        (emad.merge, [f"{file}\0"], None, {}),
         (emad.merge, [file], None, {"key": "model"}),
         (emad.merge, [file], None, {"weights": "1"}),
     ]:

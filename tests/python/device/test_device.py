@@ -189,7 +189,6 @@ def test_a_training_that_always_waits_for_a_stage_loses_no_update(device, client
     assert (client.show(name)["step"], client.show(name)["lost"]) == (300, 0)
 
 
-@pytest.mark.long
 def test_a_stopped_daemon_costs_a_device_one_wait(device, own_daemon, name):
     model, steps, timeout = torch.nn.Linear(4, 4).to(DEVICE), 1000, 1
     with in_time(lambda: emad.torch.ModelEMA(model, name=name, url=own_daemon.url, timeout=timeout, every=1)) as ema:
@@ -502,7 +501,6 @@ with device.downloads_held():
         assert view["weight"].tolist() == [[5.0] * 3] * 3
 
 
-@pytest.mark.long
 @simulated_only
 def test_ctrl_c_at_the_end_gives_up_a_copy_and_ends_its_thread(run_python, device, name):
     program = """

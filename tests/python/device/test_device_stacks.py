@@ -15,9 +15,9 @@ from emad._device import pieces, snapshot
 from ranks import run_ranks
 
 client, device = devices.client, devices.device
-pytestmark = cuda_only
 
 
+@cuda_only
 @pytest.mark.parametrize(("queues", "count"), [("1", 1), ("8", 0)])
 def test_a_single_work_queue_is_logged_once(device, client, name, monkeypatch, caplog, queues, count):
     monkeypatch.setenv("CUDA_DEVICE_MAX_CONNECTIONS", queues)
@@ -36,6 +36,7 @@ def run_on_ranks(daemon, function):
     run_ranks(daemon, ["-c", program])
 
 
+@cuda_only
 @pytest.mark.long
 def test_hooks_communicate_in_a_group_that_takes_no_tensors_of_the_cpu(device, own_daemon):
     run_on_ranks(own_daemon, as_rank)
@@ -89,7 +90,6 @@ class Turning(torch.nn.Sequential):
 WIDTH, LAYERS = 256, 64
 
 
-@pytest.mark.long
 def test_a_models_own_way_of_saving_takes_no_gpu_memory_that_grows_with_it(device, own_daemon):
     run_on_ranks(own_daemon, save_and_load)
 

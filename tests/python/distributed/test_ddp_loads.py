@@ -196,6 +196,24 @@ def read_after_updates_that_follow_a_load_of_rank_0(way, count, **options):
     job.close()
 
 
+def edit_during_training():
+    """All ranks set the count, and later the values. Neither may change the rest of the EMA."""
+    job = Job("ModelEMA", f"net-{next(_numbers)}", profiles={"last": "constant:decay=0"})
+    job.update(2)
+    values = job.read()
+    job.ema.updates = 7
+    assert job.ema.updates == 7 and torch.equal(job.read(), values)
+    job.update(4)
+    dist.barrier()
+    job.ema.ema.load_state_dict({"weight": values, "bias": values[0]})
+    with job.ema.average_parameters(job.model, profile="last"):
+        assert (job.net.weight == 4).all()
+    job.update(8)
+    assert job.ema.updates == 9
+    torch.testing.assert_close(job.read(), (values + 8) / 2)
+    job.close()
+
+
 def play_rollbacks():
     replicas._LOAD_SECONDS = 600  # A replica that has given up on rank 0's load would go on without it.
     for late_rank, reads_first in itertools.product((0, 1), (False, True)):
@@ -221,6 +239,10 @@ def play_loads(way):
             share_one_state(way, start)
         if way == "ModelEMA":
             publish_the_next_state(start)
+            for other in WAYS[1:4] + WAYS[-2:]:  # `make check` runs this way alone.
+                play(other, start, ORDERS[0])
+    if way == "ModelEMA":
+        edit_during_training()
 
 
 @pytest.mark.parametrize(

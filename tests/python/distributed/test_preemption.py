@@ -284,6 +284,7 @@ def test_a_best_version_that_one_node_has_lost_is_no_best_on_the_others(tmp_path
 
 
 @pytest.mark.long
+@pytest.mark.quick("ddp")
 @pytest.mark.parametrize("parallelism", ["fsdp", "ddp"])
 def test_each_rank_reads_the_best_version_straight_after_handing_it_over(tmp_path, parallelism):
     cluster = Cluster(tmp_path, "home")

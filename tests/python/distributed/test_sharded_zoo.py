@@ -154,6 +154,23 @@ def leave_out_a_teacher(name, url):
         assert_same("teacher", unsharded(ema.state_dict()["ema"]), reference.state_dict()["ema"])
 
 
+def validate(kind, name, url):
+    """The root of FSDP2 keeps its gathered weights after a forward pass."""
+    job = Job(kind, lambda: torch.distributed.fsdp.fully_shard(zoo.build("tied")), SCHEDULE, (), name=name, url=url)
+    alone, batch = Job(kind, lambda: zoo.build("tied"), SCHEDULE, ()), Job.batch(0)
+    with job.ema, alone.ema:
+        for step in (1, 2):
+            alone.train(step, step), job.train(step, step)
+            with torch.no_grad():
+                raw = job.model(batch)
+                with job.swapped():
+                    alone.check(job.model)
+                job.model.train()
+                if kind in MODULES:
+                    alone.check(job.module())
+                assert job.model.training and torch.equal(job.model(batch), raw), kind
+
+
 def refuse_to_tune(name):
     model = torch.distributed.fsdp.fully_shard(zoo.build("frozen").to(PLACE))
     with warnings.catch_warnings(record=True) as heard, emad.torch.ModelEMA(model, name=name, posthoc=1) as ema:
@@ -185,6 +202,7 @@ if __name__ == "__main__":
     import torch.distributed.fsdp
     import zoo
     from ema_classes import KINDS
+    from whole_models import MODULES, Job
 
     devices.join_ranks(PLACE)
     for prefix, address, kinds in (
@@ -199,6 +217,8 @@ if __name__ == "__main__":
     for one in ("ModelEMA", "AveragedModel", "ModelEmaV3", "EMA"):
         own = f"{sys.argv[2]}/{one}"
         load_checkpoints_with_and_without_extra_state(one, own, Path(sys.argv[3]), sys.argv[4])
+    for one in KINDS if PLACE == "cpu" else ():
+        validate(one, f"{sys.argv[2]}/validated-{one}", sys.argv[4])
     os.environ["LOCAL_RANK"] = os.environ["RANK"]
     follow_a_change(replicated, f"{sys.argv[2]}/replicated", sys.argv[4])
     refuse_to_tune(f"{sys.argv[2]}/tuned")

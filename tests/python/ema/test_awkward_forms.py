@@ -1,8 +1,10 @@
 """All classes with each awkward model and optimizer, whole and sharded, against the uninterrupted job."""
 
+import contextlib
 import copy
 import itertools
 import warnings
+from types import SimpleNamespace
 
 import emad
 import emad.torch
@@ -11,7 +13,7 @@ import torch
 import torch.distributed as dist
 from awkward import CONVERTING, MODELS, OPTIMIZERS, Plain, Stage
 from conftest import FOLDERS, TESTS, WAIT_SECONDS
-from ema_classes import KINDS, plain
+from ema_classes import KINDS, own_function, plain
 from ranks import run_ranks
 
 pytestmark = pytest.mark.filterwarnings("error::emad.EmadWarning")
@@ -99,10 +101,45 @@ def check_resume(client, name, *form, **options):
     assert second.train(5, 6).result(client) == expected, form
 
 
+@pytest.mark.quick(*(f"{kind}-{model}" for kind in KINDS for model in ("Tiny", "stages")))
 @pytest.mark.parametrize("model", MODELS)
 @pytest.mark.parametrize("kind", marked(KINDS))
 def test_a_state_resumes_every_profile(kind, model, client, name):
     check_resume(client, name, kind, model)
+
+
+@pytest.mark.parametrize(
+    ("kind", "model"), [("ModelEMA", "Split"), ("EMA", "Renamed"), ("ExponentialMovingAverage", "stages")]
+)
+def test_it_keeps_the_bits_that_the_model_lacks(kind, model, client, name):
+    check_resume(client, name, kind, model, precision="f64", weights={})
+
+
+def test_a_function_of_the_script_averages_tiny_tensors(client, name):
+    job = Job("AveragedModel", "Tiny", name=name, client=client, avg_fn=own_function)
+    theirs = torch.optim.swa_utils.AveragedModel(job.model, avg_fn=own_function)
+    with job.ema:
+        for step in (1, 2):
+            theirs.update_parameters(job.train(step, step).model)
+        assert plain(list(job.ema.parameters())) == plain(list(theirs.parameters()))
+
+
+@pytest.mark.parametrize(
+    ("instances", "is_dispatched", "handle", "is_pending"),
+    [(2, False, None, True), (2, True, "running", True), (2, True, None, False), (1, False, None, False)],
+)
+def test_megatron_must_have_gathered_its_parameters(client, instances, is_dispatched, handle, is_pending):
+    """`make check-stacks` has the real wrapper."""
+    model = MODELS["DistributedDataParallel"]()
+    group = SimpleNamespace(intra_distributed_optimizer_instance_size=instances, param_gather_handle=handle)
+    model.ddp_config, group.param_gather_dispatched = SimpleNamespace(overlap_param_gather=True), is_dispatched
+    model.bucket_groups, model.expert_parallel_bucket_groups, model.module.both.main_grad = [], [group], None
+    with emad.torch.ModelEMA(model, client=client) as ema:
+        with pytest.warns(emad.ModelWarning) if is_pending else contextlib.nullcontext():
+            ema.update(model)
+        refusal = pytest.raises(emad.ArgumentError) if is_pending else contextlib.nullcontext()
+        with refusal, ema.average_parameters(model):
+            assert ema.updates == 1
 
 
 @pytest.mark.parametrize("model", MODELS)

@@ -87,6 +87,7 @@ def within_swap(ema, model):
 
 LENIENT = {"strict": False}
 ASSIGNING = {"assign": True} if "assign" in inspect.signature(torch.nn.Module.load_state_dict).parameters else {}
+load_assigning = load_with(options=ASSIGNING)
 ONES = [torch.ones_like(one) for one in new_model().parameters()]
 CALLS = {
     "ModelEMA": [lambda ema, _: [ema.decay(count) for count in (0, 1, 9)], assign(updates=0), assign(updates=1)],
@@ -97,7 +98,7 @@ CALLS = {
         load_with(n_averaged=torch.tensor(1)),
         load_with(options=LENIENT, without=["module.0.bias"], surplus=torch.ones(1)),
         load_with(n_averaged=torch.tensor(0)),
-        load_with(options=ASSIGNING),
+        load_assigning,
         lambda ema, _: [sorted(ema.state_dict(*given)) for given in ([{}], [{}, "ema."])],
         lambda ema, _: [[key for key, _ in ema.named_modules(*given)] for given in ([None], [None, "ema"])],
     ],
@@ -122,7 +123,7 @@ CALLS = {
         lambda ema, _: ema.initted.fill_(False),
         load_with(options=LENIENT, without=["ema_model.0.bias"], **{"ema_model.surplus": torch.ones(1)}),
         replace_ema_model,
-        load_with(options=ASSIGNING),
+        load_assigning,
     ],
     "ExponentialMovingAverage": [
         within_swap,
@@ -206,13 +207,13 @@ def observations(class_name, kind, arguments, calls, first_updates):
             yield f"call {index}", plain(call(ema, model)), seen()
 
 
-def compare(client, class_name, arguments, *script):
+def compare(client, class_name, arguments, *script, **options):
     if "multi_avg_fn" in arguments:
         arguments = {**arguments, "multi_avg_fn": swa_utils.get_ema_multi_avg_fn(arguments["multi_avg_fn"])}
     with frozen_heap():
         wanted = list(observations(class_name, CLASSES[class_name].original(), arguments, *script))
         kind = getattr(emad.torch, class_name)
-        found = list(observations(class_name, kind, {**arguments, "client": client}, *script))
+        found = list(observations(class_name, kind, {**arguments, "client": client, **options}, *script))
     for ours, theirs in zip(found, wanted):
         assert ours == theirs, ours[0]
 
@@ -220,6 +221,14 @@ def compare(client, class_name, arguments, *script):
 @pytest.mark.parametrize(("class_name", "arguments"), ROWS)
 def test_each_call_has_the_effect_that_it_has_in_the_original(client, class_name, arguments):
     compare(client, class_name, arguments, CALLS[class_name], 5)
+
+
+@pytest.mark.parametrize("class_name", CLASSES)
+def test_that_also_holds_with_a_name_and_master_weights_in_inference_mode(client, name, class_name):
+    """Tensors that are made in that mode have no version counter. So they cannot take the place of the EMA's."""
+    calls = [call for call in CALLS[class_name] if call not in (hooked_steps, replace_ema_model, load_assigning)]
+    with torch.inference_mode():
+        compare(client, class_name, ARGUMENTS[class_name][-2], calls, 5, name=name, weights=dict)
 
 
 @pytest.mark.parametrize("is_crossed", [False, pytest.param(True, marks=pytest.mark.long)])
@@ -255,12 +264,23 @@ def test_a_script_may_initialize_a_lazy_ema_with_a_module_of_its_own(client):
     assert seen[0] == seen[1]
 
 
+def test_a_lazy_ema_may_be_saved_loaded_and_copied_before_its_model_has_weights(client):
+    seen = []
+    for kind, options in (emad.torch.EMA, {"client": client}), (CLASSES["EMA"].original(), {}):
+        ema = kind(torch.nn.LazyLinear(2), lazy_init_ema=True, include_online_model=False, **options)
+        seen.append((plain(dict(ema.state_dict())), ema.load_state_dict(ema.state_dict()), bool(repr(ema))))
+    assert seen[0] == seen[1]
+    assert copy.deepcopy(emad.torch.EMA(torch.nn.LazyLinear(2), lazy_init_ema=True)).new_scores() == []
+
+
 MISSHAPEN = [*ONES[:-1], torch.ones(4)]
 BAD_STATES = [load_with(decay=-0.5), load_with(decay=1.5), load_with(shadow_params=ONES[:-1])]
 MISTAKES = {
     "AveragedModel": [
         (RuntimeError, load_with(without=["module.0.bias"], n_averaged=torch.tensor(7))),
         (RuntimeError, load_with(surplus=torch.ones(1))),
+        (TypeError, lambda ema, _: ema.to(torch.int64)),
+        (TypeError, lambda ema, _: ema.state_dict(destination=())),
         (RuntimeError, load_with(options=LENIENT, **{"module.0.bias": torch.ones(4)})),
         *((ValueError, lambda *_, decay=decay: emad.torch.ema(decay)) for decay in (-0.5, 1.5)),
     ],

@@ -20,6 +20,7 @@ from emad._files.torch_files import map_safetensors
 from emad._lacks import drops_buffers
 from emad._models.modes import writing_layers
 from ranks import run_ranks
+from safetensors.torch import load_file
 from torch import nn
 from whole_models import MODULES, Job, check_every_way, keys_of
 
@@ -205,6 +206,21 @@ def test_a_mask_survives_an_averaging_function_of_the_script(client, name):
         with client.view(name) as view:
             assert view.step == 4 and torch.equal(view.tensor("mask"), model.mask)
         assert torch.equal(ema.module.mask, model.mask)
+
+
+@pytest.mark.parametrize("file", ["ema.pt", "ema.safetensors"])
+def test_a_completed_file_has_complex_and_empty_tensors(client, name, tmp_path, file):
+    model = Net(phase=torch.tensor([1j, 2]), none=torch.ones(0), neither=torch.ones(0), one=torch.ones(1))
+    model.register_buffer("same", model.one)
+    model._register_state_dict_hook(lambda _, state, *__: state.update(renamed=state.pop("head.bias")))
+    with emad.torch.ModelEMA(model, name=name, client=client) as ema:
+        ema.update(model)
+        ema.save(tmp_path / file, tied_once=True)
+    found, expected = (torch.load if file == "ema.pt" else load_file)(tmp_path / file), model.state_dict()
+    if file != "ema.pt":
+        expected["phase"] = torch.view_as_real(expected["phase"])
+        del expected["same"]
+    torch.testing.assert_close(found, expected)
 
 
 def test_the_average_of_a_teacher_is_saved_without_keys(client, name, tmp_path):

@@ -296,7 +296,6 @@ def test_a_teacher_and_a_changing_count_on_several_ranks_outlive_a_daemon_that_h
         run_ranks(None, ["-c", ON_RANKS, layout, str(nodes[0].process.pid)], nodes=used)
 
 
-@pytest.mark.long
 def test_a_training_that_skips_does_not_wait_for_a_stopped_daemon(own_daemon):
     training = Training("ModelEMA", name="net", url=own_daemon.url, timeout=4 * WAIT_SECONDS, policy="skip").train(5)
     own_daemon.signal(signal.SIGSTOP)

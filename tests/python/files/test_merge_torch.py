@@ -406,6 +406,8 @@ def test_files_of_other_kinds_are_refused_with_their_cause():
         assert_refused([good, file], emad.CorruptError, cause)
     assert_refused([good, "missing.pt"], emad.SystemCallError, "missing.pt")
     assert_refused(save([{"step": 1}]), emad.ManifestError, "no weights")
+    assert_refused(save([{"w": torch.ones(2, dtype=torch.cdouble)}]), emad.ArgumentError, "'w'", "out.safetensors")
+    assert_refused(good, emad.SystemCallError, None, "missing/merged.pt")
 
 
 def test_a_file_that_changes_meanwhile_is_refused():
@@ -444,6 +446,7 @@ CLASSES = {
 
 
 @pytest.mark.long
+@pytest.mark.quick("ModelEMA")
 @pytest.mark.parametrize("kind", CLASSES)
 def test_a_state_of_emads_resumes_with_the_mean_and_its_count_or_the_merge_warns(daemon, client, name, kind):
     given, options, update = CLASSES[kind]
@@ -596,7 +599,6 @@ def test_distributed_checkpoints_of_any_world_size_give_the_weights(dcp, daemon,
     assert_refused(["rank-0.pt"], emad.ManifestError, "one rank's shard")
 
 
-@pytest.mark.long
 def test_distributed_checkpoints_run_no_code_and_must_be_whole(dcp, tmp_path):
     states = [whole_model() for _ in range(2)]
     for name, state in zip("ab", states):
@@ -607,7 +609,7 @@ def test_distributed_checkpoints_run_no_code_and_must_be_whole(dcp, tmp_path):
     emad.merge(["a", "b"], "merged.safetensors", key="model")
     assert_mean(load("merged.safetensors"), states)
     assert not os.path.exists("ran")
-    index = next(index for index in metadata.storage_data if index.fqn.startswith("model."))
+    index = next(index for index in metadata.storage_data if index.fqn == "model.rows.weight")
     metadata.storage_data[type(index)(index.fqn, [1] * len(index.offset))] = metadata.storage_data[index]
     (tmp_path / "a/.metadata").write_bytes(pickle.dumps(metadata))
     assert_refused(["a", "b"], emad.CorruptError, None, "other.safetensors", key="model")

@@ -71,6 +71,7 @@ class LoRA(nn.Module):
         return self.base(x) + self.up(self.down(x))
 
 
+@pytest.mark.quick(*map("-".join, zip(BASES, KINDS)))
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("base", BASES)
 def test_every_way_out_gives_a_whole_model(client, run, name, tmp_path, base, kind):

@@ -219,6 +219,7 @@ if __name__ == "__main__":
         load_checkpoints_with_and_without_extra_state(one, own, Path(sys.argv[3]), sys.argv[4])
     for one in KINDS if PLACE == "cpu" else ():
         validate(one, f"{sys.argv[2]}/validated-{one}", sys.argv[4])
+        print(one, flush=True)  # The test waits as long as there is progress.
     os.environ["LOCAL_RANK"] = os.environ["RANK"]
     follow_a_change(replicated, f"{sys.argv[2]}/replicated", sys.argv[4])
     refuse_to_tune(f"{sys.argv[2]}/tuned")

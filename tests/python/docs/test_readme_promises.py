@@ -22,7 +22,7 @@ NAME, STEPS, EVENT_STEP = "run42/net", 1000, 101
 
 # Runs the script with a seed. After one step of the optimizer it causes an event, or waits for the test to do so.
 AROUND = f"""
-import os, runpy, signal, sys, time, torch
+import os, runpy, signal, sys, time, torch, warnings
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 event, steps = sys.argv[1], []
@@ -48,6 +48,7 @@ def tell_step(*_):
 signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
 register_optimizer_step_post_hook(after_step)
 register_optimizer_step_post_hook(tell_step)
+warnings.filterwarnings("ignore", ".* slows the training down")  # as it does on a busy machine
 torch.manual_seed(0)
 runpy.run_path("train.py", run_name="__main__")
 """

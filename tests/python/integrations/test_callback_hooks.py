@@ -21,7 +21,6 @@ from lightning_runs import Net, batches, train
 from safetensors.torch import load_file, save_file
 from test_transformers import CONFIG, texts
 
-pytestmark = pytest.mark.long
 SCHEDULE = "constant:decay=0.75"
 
 

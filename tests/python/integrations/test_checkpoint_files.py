@@ -168,6 +168,7 @@ def test_two_resumes_write_the_files_of_a_job_without_emad(job, ema, tmp_path):
     assert len(os.listdir(tmp_path / "resumed")) == len(os.listdir(tmp_path / "plain"))
 
 
+@pytest.mark.quick("lora-named")
 @pytest.mark.parametrize("job", ["full", "experts", "lora", "lora-head", "lora-named", "lora-two", "sft-lora"])
 def test_a_script_without_the_callback_resumes_the_raw_weights(job, ema, tmp_path):
     for until in (2, 4, 6):
@@ -239,6 +240,7 @@ class AnyModelTrainer(transformers.Trainer):
         return sum((parameter * torch.randn_like(parameter)).sum() for parameter in model.parameters())
 
 
+@pytest.mark.quick("MarianMTModel")
 @pytest.mark.parametrize("architecture", ARCHITECTURES)
 def test_the_ema_has_the_tensors_that_the_model_saves(architecture, ema, tmp_path):
     kind = getattr(transformers, architecture)

@@ -139,7 +139,6 @@ def check_reading(kind, folder):
     print("read", kind, flush=True)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("family", ["torch", "deepspeed"])
 def test_each_way_to_read_a_checkpoint_gives_the_validated_weights(daemon, tmp_path, family):
     library(family)

@@ -111,6 +111,7 @@ def test_the_module_gets_a_base_that_is_exchanged_later(client, name, base):
         job.train(1, 2).check(kept)
 
 
+@pytest.mark.quick
 def test_a_run_in_which_an_earlier_release_stored_the_base_resumes(client, name):
     model = LoRA(eight_bits())
     state = {key: value.detach() for key, value in model.named_parameters()}

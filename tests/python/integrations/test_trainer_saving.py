@@ -108,7 +108,6 @@ def test_a_subclass_writes_the_ema_as_it_writes_its_model(tmp_path, ema, kind):
     check_own_files(tmp_path, ema, kind)
 
 
-@pytest.mark.long
 @pytest.mark.skipif(transformers.__version__ < "5", reason="this Trainer cannot resume several ranks on CPUs")
 def test_so_it_does_on_several_ranks(daemon, tmp_path):
     from ranks import run_ranks

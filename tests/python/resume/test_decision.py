@@ -268,6 +268,12 @@ TABLE = {
     "similar bare state just older than the checksums is restored":
         (Facts("use", Run(5 + CHECKSUM_STEPS, resembles=True), loaded=BARE),
          Action.RESTORE, Reason.PROBABLY_OWN_STATE, 5, 0),
+    "state without a count is not proven by weights of step 0":
+        (Facts("use", Run(8, Match.EARLIER), loaded=UNCOUNTED, optimizer="fresh"),
+         Action.START_NEW, Reason.OTHER_STATE, 0, 0),
+    "state without a count waits for no later weights":
+        (Facts("use", ALIKE, loaded=UNCOUNTED, optimizer="fresh", may_load_weights=True),
+         Action.START_NEW, Reason.OTHER_STATE, 0, 0),
     "state without a count and the initial weights start a new run":
         (Facts("use", replace(GAPS, match=Match.INITIAL), loaded=UNCOUNTED),
          Action.START_NEW, Reason.OTHER_STATE, 0, 0),

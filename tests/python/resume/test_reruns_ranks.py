@@ -182,7 +182,6 @@ os._exit(0)  # the daemons have to restore the run
 """
 
 
-@pytest.mark.quick("1-flat")
 @pytest.mark.parametrize(
     "layout", ["replicas", *(pytest.param(one, marks=[need_dcp, pytest.mark.long]) for one in ("shards", "flat"))]
 )

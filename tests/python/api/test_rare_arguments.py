@@ -82,14 +82,15 @@ def test_a_rollback_before_a_change_takes_no_version_since(client, name):
         assert (view.step, view["w"][0]) == (3, 2.125)
 
 
-def test_a_merge_names_its_profile_and_reports_progress(client, name, tmp_path):
-    files, reports = [tmp_path / f"{step}.safetensors" for step in (1, 2)], []
+@pytest.mark.parametrize("ending", ["safetensors", "pt"])
+def test_a_merge_names_its_profile_and_reports_progress(client, name, tmp_path, ending):
+    files, reports, out = [tmp_path / f"{stem}.{ending}" for stem in "ba"], [], tmp_path / "out.safetensors"
     with client.trainer(name, weights(0), profiles=HALF) as trainer:
         for step, file in enumerate(files, 1):
             trainer.push(step, weights(step), wait=True)
             client.export(name, None, file)
-    emad.merge(files, tmp_path / "out", profile="mean", progress=lambda done, total: reports.append(done / total))
-    content = (tmp_path / "out").read_bytes()
+    assert emad.merge(files[::-1], out, profile="mean", progress=lambda a, b: reports.append(a / b)).step == 2
+    content = out.read_bytes()
     header = json.loads(content[8 : 8 + int.from_bytes(content[:8], "little")])
     assert (header["__metadata__"]["emad.profile"], reports[-1]) == ("mean", 1)
     assert np.frombuffer(content[-12:], "f4").tolist() == [(0.5 + 1.25) / 2] * 3

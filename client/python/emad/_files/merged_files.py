@@ -137,7 +137,6 @@ class Merge:
         """Writes the output atomically, and returns its size in bytes."""
         assert self._output is not None
         self._progress = progress or self._progress
-        self._advance(0)
         if self._output.is_dir():
             raise OSError(errno.EISDIR, os.strerror(errno.EISDIR), str(self._output))
         if self._is_copy:
@@ -257,6 +256,7 @@ class Merge:
         targets = [Target(names[0], *place) for place, names in self._names_by_place().items()]
         gaps = list(_gaps(targets, source.size))
         self._total = sum(size for _, size in gaps) + sum(_bytes_of(tensors[target.name]) for target in targets)
+        self._advance(0)
         with replacing(path) as file:
             file.truncate(source.size)
             for offset, size in gaps:
@@ -294,6 +294,7 @@ class Merge:
         header, _ = header_bytes(((name, one.dtype.name, one.shape, _bytes_of(one)) for name, _, one in rows), metadata)
         offsets = list(itertools.accumulate((_bytes_of(one) for _, _, one in rows), initial=len(header)))
         self._total = offsets[-1] - len(header)
+        self._advance(0)
         with replacing(path) as file:
             tensor_means.write_all(file.fileno(), header, 0)
             file.truncate(offsets[-1])

@@ -336,6 +336,17 @@ def test_an_ema_model_of_a_copy_keeps_what_it_got_before_its_first_step(client, 
     assert seen[0] == seen[1]
 
 
+def test_an_ema_model_of_a_copy_leaves_its_initial_values_for_the_run_that_it_resumes(client, name):
+    model, generator = new_model(), torch.Generator().manual_seed(1)
+    theirs = CLASSES["EMAModel"].original()(new_model(2).parameters())
+    for _ in range(2):
+        with emad.torch.EMAModel(new_model(2).parameters(), name=name, client=client, resume="auto") as ours:
+            for _ in range(3):
+                change(model, generator)
+                ours.step(model.parameters()), theirs.step(model.parameters())
+            assert plain(ours.shadow_params) == plain(theirs.shadow_params)
+
+
 class Pretrained(torch.nn.Linear):
     """Has what EMAModel uses of a model of diffusers."""
 

@@ -105,6 +105,14 @@ def test_each_outage_costs_one_wait(service, job, clock):
         job.update(6)
 
 
+def test_the_wait_begins_anew_while_the_daemon_writes_its_last_checkpoints(service, job, clock):
+    wait = restarts.RestartWait(WAIT_SECONDS, lambda: min(clock.now, 2 * WAIT_SECONDS))
+    service.stop()
+    with pytest.raises(emad.AwayError):
+        wait.call(lambda: READS["view"](job), None)
+    assert clock.now == 3 * WAIT_SECONDS
+
+
 def test_a_mistyped_address_is_not_taken_for_a_restart(tmp_path, clock):
     with pytest.raises(emad.AwayError):
         emad.torch.ModelEMA(torch.nn.Linear(1, 1), url=f"{tmp_path}/emad.sock", timeout=0)

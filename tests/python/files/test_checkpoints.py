@@ -14,6 +14,7 @@ import emad.migrate
 import pytest
 import torch
 from emad._device.model import check_device_buffer
+from emad._files.names import name_by
 from models import WithBuffers, assert_same
 from torch.optim import swa_utils
 
@@ -709,6 +710,11 @@ def test_the_smallest_average_of_each_form_is_found(tmp_path, state, options, na
         loaded = emad.migrate.load(source, **options)
         assert_same(loaded.tensors, dict.fromkeys(names, TWO))
         assert loaded.updates == updates
+
+
+@pytest.mark.parametrize(("weights", "names"), [({"b": ONE, "a": ONE}, "ba"), ({"a": ONE, "b": ONE}, "01")])
+def test_a_list_is_named_only_by_weights_that_were_not_sorted(weights, names):
+    assert list(name_by({"0": TWO, "1": TWO}, weights)) == list(names)
 
 
 @pytest.mark.parametrize("updates", [0, 1])

@@ -183,6 +183,8 @@ test_environment = EMAD_TEST_BASE_SEED=$(EMAD_TEST_BASE_SEED) CK_FORK=no $(tree_
 # allocator would hide the buffers that libemad gets, and Python does not free everything at exit.
 environment_bindings_asan = LD_PRELOAD="$$($(CC) -print-file-name=libasan.so) $$($(CC) -print-file-name=libstdc++.so)" \
 	PYTHONMALLOC=malloc ASAN_OPTIONS=detect_leaks=0
+# The frameworks' huggingface_hub names a plugin for pytest, which the older one in front of it lacks.
+environment_checkpoints_release = PYTEST_DISABLE_PLUGIN_AUTOLOAD=1
 
 tests-build: $(products) $(foreach s,$(SUITES),$($(s)_needs))
 tests-run: tests-build
@@ -235,8 +237,8 @@ check-versions: ## Compatibility tests: the quick tests of PyTorch's classes wit
 	+@PYTHON=$$(tests/setup.sh torch 2.3) && export PYTHON && EMAD_TEST_LIGHTNING=pytorch_lightning $(inner) tests-run SUITES=callbacks EMAD_TEST_WITHOUT=long
 	+@PYTHON=$$(tests/setup.sh torch 2.3) && export PYTHON && $(inner) tests-run SUITES=replicas
 	+@PYTHON=$$(tests/setup.sh torch 2.8) && export PYTHON && $(inner) tests-run SUITES=classes EMAD_TEST_WITHOUT=long
-	+@PYTHON=$$(tests/setup.sh transformers 4.46) && export PYTHON && PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 $(inner) tests-run SUITES=checkpoints
-	+@PYTHON=$$(tests/setup.sh transformers 4.57) && export PYTHON && PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 $(inner) tests-run SUITES=checkpoints
+	+@PYTHON=$$(tests/setup.sh transformers 4.46) && export PYTHON && $(inner) tests-run SUITES=checkpoints
+	+@PYTHON=$$(tests/setup.sh transformers 4.57) && export PYTHON && $(inner) tests-run SUITES=checkpoints
 check-hub: ## Compatibility tests: exports like published checkpoints, and the fine-tuning guide; downloads 3 GB from the Hugging Face Hub
 	$(call set_up)
 	+@PYTHON=$$(tests/setup.sh frameworks) && export PYTHON && EMAD_TEST_HUB=1 $(inner) tests-run SUITES=hub

@@ -11,7 +11,7 @@ pytestmark = pytest.mark.filterwarnings("error::emad.ResumeWarning")
 # Whether the checkpoint has the EMA's state, and the resumed job's `resume=`.
 WAYS = [(True, None), (True, "never"), (True, "auto"), (False, None), (False, "auto")]
 CASES = [
-    pytest.param(saved, ended, has_state, resume, read, marks=[pytest.mark.long] * (resume == "auto" and ended == 2))
+    (saved, ended, has_state, resume, read)
     for saved, ended in itertools.combinations_with_replacement(range(3), 2)
     for has_state, resume in WAYS
     for read in ("never", "before the load", "after the load")

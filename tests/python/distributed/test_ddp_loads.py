@@ -201,13 +201,16 @@ def edit_during_training():
     job = Job("ModelEMA", f"net-{next(_numbers)}", profiles={"last": "constant:decay=0"})
     job.update(2)
     values = job.read()
+    dist.barrier()
     job.ema.updates = 7
     assert job.ema.updates == 7 and torch.equal(job.read(), values)
+    dist.barrier()
     job.update(4)
     dist.barrier()
     job.ema.ema.load_state_dict({"weight": values, "bias": values[0]})
     with job.ema.average_parameters(job.model, profile="last"):
         assert (job.net.weight == 4).all()
+    dist.barrier()
     job.update(8)
     assert job.ema.updates == 9
     torch.testing.assert_close(job.read(), (values + 8) / 2)

@@ -20,7 +20,6 @@ from emad._files.torch_files import map_safetensors
 from emad._lacks import drops_buffers
 from emad._models.modes import writing_layers
 from ranks import run_ranks
-from safetensors.torch import load_file
 from torch import nn
 from whole_models import MODULES, Job, check_every_way, keys_of
 
@@ -216,7 +215,8 @@ def test_a_completed_file_has_complex_and_empty_tensors(client, name, tmp_path, 
     with emad.torch.ModelEMA(model, name=name, client=client) as ema:
         ema.update(model)
         ema.save(tmp_path / file, tied_once=True)
-    found, expected = (torch.load if file == "ema.pt" else load_file)(tmp_path / file), model.state_dict()
+    load = torch.load if file == "ema.pt" else pytest.importorskip("safetensors.torch").load_file
+    found, expected = load(tmp_path / file), model.state_dict()
     if file != "ema.pt":
         expected["phase"] = torch.view_as_real(expected["phase"])
         del expected["same"]

@@ -7,7 +7,7 @@
 #include "daemon/io/network/transport.h"
 
 /*
- * What a peer is not let into: bits of enum access, ACCESS_ASKED and ACCESS_UNSURE. Counts the groups that the kernel knows of the peer,
+ * What a peer is not let into: bits of enum access, ACCESS_OWN_ONLY, ACCESS_ASKED and ACCESS_UNSURE. Counts the groups that the kernel knows of the peer,
  * if it does, and those that the host knows of its user.
  */
 uint32_t peer_access_classify(void *daemon, int64_t uid, int64_t gid, const uint32_t *groups, size_t group_count);

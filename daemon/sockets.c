@@ -12,6 +12,7 @@
 #include "daemon/core/config/network.h"
 #include "daemon/deadline.h"
 #include "daemon/io/attach.h"
+#include "daemon/io/http/http.h"
 #include "daemon/io/network/transport.h"
 #include "daemon/io/threads_check.h"
 #include "daemon/peer_access.h"
@@ -266,6 +267,8 @@ void sockets_classify(struct daemon *daemon)
 		return;
 	transport_classify(daemon->transport);
 	attach_classify(daemon->attach);
+	if (daemon->http)
+		http_judge(daemon->http);
 }
 
 int sockets_secure(struct daemon *daemon, const struct network_files *network, struct reason *reason)

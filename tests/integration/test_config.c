@@ -579,11 +579,11 @@ static const struct {
 		 "admin-users="},
 	{"push-users=root\n", 0, STATUS_ENOMODEL, -EACCES, -EACCES, "admin-users="},
 	{"push-users=root 65534\n", 0, STATUS_ENOMODEL, 0, -EACCES, "admin-users="},
-	{"read-users=root\n", -EACCES, -EACCES, 0, -EACCES, "admin-users="},
+	{"read-users=root\n", 0, STATUS_ENOMODEL, 0, -EACCES, "admin-users="},
 	{"read-users=root\npush-users=root\nadmin-users=nobody\n", 0, STATUS_ENOMODEL, 0, STATUS_ENOMODEL, NULL},
 	{"read-users=root\npush-groups=65534\n", 0, STATUS_ENOMODEL, 0, -EACCES, "admin-groups="},
 	/* On the attach socket the daemon knows all groups of a peer's process, on the other one those in the host's files. */
-	{"read-groups=54321\n", -EACCES, STATUS_ENOMODEL, 0, -EACCES, "admin-groups="},
+	{"read-groups=54321\npush-users=root\n", -EACCES, STATUS_ENOMODEL, -EACCES, -EACCES, "admin-groups="},
 	{"read-groups=54322\npush-groups=54322\nadmin-groups=54322\n", -EACCES, -EACCES, -EACCES, -EACCES, "admin-groups="},
 };
 

@@ -30,7 +30,7 @@ static struct progress_page page;
 /* A daemon that everybody may connect to, with a model in it. */
 static void daemon_open(void)
 {
-	harness_open_with(&harness, "[access]\nsocket-mode=0666\n");
+	harness_open_with(&harness, "[access]\nsocket-mode=0666\npush-users=65534\n");
 	ck_assert_int_eq(chmod(harness.directory, 0711), 0);
 	progress_open(&page, harness.directory);
 	ck_assert_int_eq(process_wait(role_trainer_start(&page, 0, harness.url, "secret", ROWS, 0, 1, 1, 3, ROLE_WAITS),

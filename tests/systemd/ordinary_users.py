@@ -120,8 +120,8 @@ def alice_types(host, text, before="", check=True):
 
 
 def alice_removes_her_runs(host):
-    by(host, "alice", "emactl list --quiet | grep -vx bob/net | xargs -r emactl remove")
-    assert names(host, "alice") == ["bob/net"]
+    by(host, "alice", "emactl list --quiet | xargs -r emactl remove")
+    assert not names(host, "alice")
     files = host.run("find", "/var/lib/emad", "-name", "*.safetensors").stdout.split()
     assert files and all("bob%net" in file for file in files), files
 
@@ -190,7 +190,7 @@ def the_examples_run_as_typed(host):
 def the_script_for_a_gpu_runs_on_the_cpu(host):
     ((_, script),) = examples("client/docs/gpu.md", "## Keep the EMA off the GPU")
     assert "DaemonWarning" not in alice_types(host, script.replace(".cuda()", "")).stderr
-    assert "run42/net" in names(host, "bob")
+    assert "run42/net" in names(host, "alice")
     alice_removes_her_runs(host)
 
 
@@ -198,7 +198,7 @@ def the_distributed_examples_run(host):
     for script in ("ddp.py", "fsdp2.py"):
         launch = f"python3 -m torch.distributed.run --nproc_per_node=2 --master_port={free_port()}"
         by(host, "alice", f"{launch} {machine.ROOT}/client/examples/{script}")
-        assert len(names(host, "alice")) > 1
+        assert names(host, "alice")
         alice_removes_her_runs(host)
 
 
@@ -278,7 +278,6 @@ def an_owner_changes_her_run_and_another_user_cannot(host):
         ("alice", "checkpoint run42/net --keep"),
     ):
         assert by(host, user, f"emactl {command}", check=False).returncode == NO_PERMISSION, command
-    by(host, "bob", "emactl export run42/net -o theirs.safetensors")
     host.run("sh", "-ec", "systemctl stop emad; systemctl start emad")  # The runs are only on disk now.
     alice_removes_her_runs(host)
 
@@ -318,7 +317,7 @@ def a_user_who_is_not_admitted_gets_a_daemon_of_her_own(host):
 
 
 def a_user_who_may_only_read_does_so_and_trains_with_a_daemon_of_her_own(host):
-    configure_access(host, "socket-mode=0666\npush-groups=emad")
+    configure_access(host, "socket-mode=0666\npush-groups=emad\nread-users=carol")
     assert not logged(python(host, "carol", "import emad; emad.Client().view('bob/net').close()"))
     for text in (PUSH, test_pages.TRAINED):
         assert python(host, "carol", text, "reader").stderr.count("does not admit") == 1
@@ -364,7 +363,29 @@ def the_page_works_once_http_is_turned_on(host):
     host.run("sh", "-ec", activates)
     url = by(host, "alice", "emactl page").stdout.strip()
     fetch = "import sys, urllib.request; print(urllib.request.urlopen(sys.argv[1]).read())"
-    assert "bob/net" in python(host, "alice", fetch, f"{url}v1/models").stdout
+    assert "bob/net" in python(host, "bob", fetch, f"{url}v1/models").stdout
+
+
+def runs_are_private_until_the_guides_lines_share_them(host):
+    url = by(host, "bob", "emactl page").stdout.strip()
+    fetch = "import sys, urllib.request; print(urllib.request.urlopen(sys.argv[1]).read())"
+    reads = "show bob/net", "history bob/net", "scores bob/net", "export bob/net -o $(mktemp -d)/net.safetensors"
+    routes = "models/bob/net", "models/bob/net/ema.safetensors", "recent/bob/net", "runs/bob/net"
+    ((_, team),) = examples("systemd/README.md", "## Share runs")
+    for access, allowed in ("", {"bob"}), (team.replace("[access]", ""), {"bob", "alice"}):
+        configure_access(host, access)
+        for user in ("alice", "bob", "carol"):
+            may = user in allowed
+            for command in (*reads, "checkpoint bob/net") if user != "carol" else ():
+                status = by(host, user, f"emactl {command}", check=False).returncode
+                assert (status != NO_PERMISSION) == may, (access, user, command)
+            for route in routes:
+                done = python(host, user, fetch, f"{url}v1/{route}", check=False)
+                assert done.returncode == 0 if may else "403" in done.stderr, (access, user, route)
+            for route in ("v1/models", "metrics"):
+                assert ("bob/net" in python(host, user, fetch, url + route, check=False).stdout) == may, (user, route)
+            assert ("bob/net" in names(host, user)) == may
+    configure_access(host, "")
 
 
 TESTS = (
@@ -390,6 +411,7 @@ TESTS = (
     restarts_do_not_end_a_job,
     a_service_that_has_stopped_is_named_as_the_cause,
     the_page_works_once_http_is_turned_on,
+    runs_are_private_until_the_guides_lines_share_them,
 )
 
 

@@ -78,8 +78,8 @@ static void address_show(const struct emactl *emactl, const char *address)
 	else
 		snprintf(url, sizeof(url), "http://%s/", address);
 	free(daemon);
-	output_note(emactl, "If the page asks for a password, enter the first line of the file that "
-			    "http-token-file= names in emad.conf.");
+	output_note(emactl, "In a browser on the daemon's host, the page shows the runs that you may read. If it asks "
+			    "for a password, enter the first line of the file that http-token-file= names in emad.conf.");
 	url_show(emactl, url);
 }
 

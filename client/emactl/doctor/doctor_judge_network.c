@@ -88,9 +88,8 @@ static void judge_place(const struct doctor_facts *facts, const struct doctor_pl
 		            place->is_http && facts->http_token.path[0] ? ", with a token" : "");
 	} else if (place->is_http && !facts->http_token.path[0]) {
 		finding = doctor_find(findings, name, DOCTOR_WARN,
-		                      "%s is open to other hosts, and there is no token: everybody who reaches it may "
-		                      "read every "
-		                      "EMA", place->name);
+		                      "%s is open to other hosts, and there is no token: all their requests are refused",
+		                      place->name);
 		doctor_fix(finding, "put a long random token into a file that only the daemon can read, set "
 		           "http-token-file= under [http] in %s to it, then: %s",
 		           doctor_settings(facts), doctor_restart(facts).text);

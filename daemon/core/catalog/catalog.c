@@ -208,7 +208,33 @@ bool catalog_is_version(const struct service *service, const struct stored_direc
 	return service_find(service, model, strlen(model)) || inventory_seek(inventory, model, 0) < inventory_end(inventory, model);
 }
 
-void catalog_names(const struct service *service, char *text, size_t capacity)
+const struct owner *catalog_owner(const struct service *service, const char *name)
+{
+	const struct model *model = service_find(service, name, strlen(name));
+	const struct stored_directory *directory;
+	const struct catalog_entry *entry;
+
+	if (model)
+		return &model->facts.owner;
+	directory = catalog_directory(service, name);
+	if (directory && directory->state == STORED_KNOWN)
+		return &directory->summary.owner;
+	entry = catalog_find(service, name);
+	if (!entry)
+		return NULL;
+	LIST_EACH (note, &entry->notes, link)
+		if (note->run_id != 0 && strcmp(note->name, name) == 0)
+			return &note->owner;
+	return NULL;
+}
+
+bool catalog_shows(const struct viewer *viewer, const struct stored_directory *directory)
+{
+	return viewer->sees_all || (directory->kind == STORED_CHECKPOINTS && directory->state == STORED_KNOWN &&
+				    viewer_sees(viewer, &directory->summary.owner));
+}
+
+void catalog_names(const struct service *service, const struct viewer *viewer, char *text, size_t capacity)
 {
 	uint64_t more = 0;
 	size_t used = 0;
@@ -219,7 +245,7 @@ void catalog_names(const struct service *service, char *text, size_t capacity)
 			const struct stored_directory *at = entry->inventory.items[i];
 			const char *quote = sentence_name_quote(at->model);
 
-			if (at->kind != STORED_CHECKPOINTS || !at->is_in_place || at->state == STORED_EMPTY ||
+			if (at->kind != STORED_CHECKPOINTS || !at->is_in_place || at->state == STORED_EMPTY || !catalog_shows(viewer, at) ||
 			    catalog_is_version(service, at) || service_find(service, at->model, strlen(at->model)))
 				continue;
 			if (used + strlen(at->model) + sizeof ", ''" < capacity - 32)

@@ -14,6 +14,7 @@
 #include "daemon/core/catalog/load_note.h"
 #include "daemon/core/catalog/run_list.h"
 #include "daemon/core/common/list.h"
+#include "daemon/core/model/viewer.h"
 
 struct instant;
 struct model;
@@ -71,8 +72,14 @@ int catalog_runs(const struct service *service, const char *name, struct run_lis
 /* Whether a directory holds a version of a model that exists, in memory or on disk. Lists show only that model. */
 bool catalog_is_version(const struct service *service, const struct stored_directory *directory);
 
+/* The owner of the run or version that a name means, in memory or on disk. NULL: there is none, or it has not been read. */
+const struct owner *catalog_owner(const struct service *service, const char *name);
+
+/* Whether a viewer may know of a directory of checkpoints. Until its manifest has been read, it may be anybody's. */
+bool catalog_shows(const struct viewer *viewer, const struct stored_directory *directory);
+
 /* The models that are only on disk, for people: "m1, m2, m3 and 871 more". "": there are none. */
-void catalog_names(const struct service *service, char *text, size_t capacity);
+void catalog_names(const struct service *service, const struct viewer *viewer, char *text, size_t capacity);
 
 /* ---- changes ----------------------------------------------------------------------------------------------------- */
 

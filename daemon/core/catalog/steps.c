@@ -144,7 +144,8 @@ bool steps_name_write(const struct stored_directory *version, char ret_name[MODE
 	       run_name_write(model, version->summary.run.id, run) && version_name_write(run, step, ret_name);
 }
 
-bool steps_name_archived(const struct service *service, const char *model, uint64_t step, struct reason *reason)
+bool steps_name_archived(const struct service *service, const struct viewer *viewer, const char *model, uint64_t step,
+			 struct reason *reason)
 {
 	const struct reason before = *reason;
 	char run[MODEL_NAME_BYTES_MAX + 1];
@@ -157,7 +158,7 @@ bool steps_name_archived(const struct service *service, const char *model, uint6
 		const uint64_t id = runs.items[i].directory->summary.run.id;
 
 		is_found = runs.items[i].kind != RUN_CURRENT && !runs.items[i].is_shadowed &&
-			   run_name_write(model, id, run) &&
+			   catalog_shows(viewer, runs.items[i].directory) && run_name_write(model, id, run) &&
 			   (steps_version(service, run, step) || steps_checkpoint(service, run, step));
 		if (is_found)
 			reason_set(reason, 0,

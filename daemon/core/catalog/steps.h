@@ -12,6 +12,7 @@
 
 struct model;
 struct service;
+struct viewer;
 
 /* The version that a model keeps for the scores of a step, or NULL. */
 const struct stored_directory *steps_kept(const struct service *service, const struct model *model, uint64_t step);
@@ -38,4 +39,5 @@ bool steps_is_trained(const struct service *service, const char *name);
 bool steps_name_write(const struct stored_directory *version, char ret_name[MODEL_NAME_BYTES_MAX + 1]);
 
 /* Appends to a message which archived run of a model has the step. False: none has it. */
-bool steps_name_archived(const struct service *service, const char *model, uint64_t step, struct reason *reason);
+bool steps_name_archived(const struct service *service, const struct viewer *viewer, const char *model, uint64_t step,
+			 struct reason *reason);

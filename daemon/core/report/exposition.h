@@ -6,11 +6,14 @@
 #include <stdbool.h>
 #include <stdio.h>
 
+struct viewer;
+
 enum metric_kind { GAUGE, COUNTER, HISTOGRAM, INFO };
 
 /* The file to which metrics are written, and the family of metrics that is being written. */
 struct exposition {
 	FILE *file;
+	const struct viewer *viewer; /* borrowed; whose runs get samples */
 	bool open; /* OpenMetrics */
 	const char *name;
 	enum metric_kind kind;

@@ -81,7 +81,7 @@ static void daemon_write(struct exposition *page, const struct service *service)
 	exposition_gauge(page, "emad_recovering", "", "1 while models are being recovered at the start",
 			 loader_is_starting(service));
 	exposition_gauge(page, "emad_workers", "", "threads that average", (double)service->facts.worker_count);
-	exposition_gauge(page, "emad_models", "", "models that are there", (double)metrics_models_count(service));
+	exposition_gauge(page, "emad_models", "", "models that are there", (double)metrics_models_count(service, page->viewer));
 	exposition_gauge(page, "emad_models_limit", "", "models that may be there (models-max)",
 	                 (double)service->settings.model_count_max);
 	exposition_gauge(page, "emad_memory_bytes", "bytes", "shared memory of all models", (double)service_memory_bytes(service));
@@ -146,7 +146,7 @@ static bool users_write(struct exposition *page, const struct service *service)
 	if (settings->owner_disk_bytes_max > 0)
 		exposition_gauge(page, "emad_user_disk_limit_bytes", "bytes", "disk space that the runs of one user may take "
 		                 "(disk-max-per-user)", (double)settings->owner_disk_bytes_max);
-	sums = owner_sums(service, &count);
+	sums = owner_sums(service, page->viewer, &count);
 	if (!sums)
 		return false;
 	for (int what = 0; count > 0 && what < 3; what++) {
@@ -169,11 +169,11 @@ static bool users_write(struct exposition *page, const struct service *service)
 	return true;
 }
 
-char *metrics_text(const struct service *service, bool open)
+char *metrics_text(const struct service *service, const struct viewer *viewer, bool open)
 {
 	char *text = NULL;
 	size_t text_bytes;
-	struct exposition page = { .file = open_memstream(&text, &text_bytes), .open = open };
+	struct exposition page = { .file = open_memstream(&text, &text_bytes), .viewer = viewer, .open = open };
 	bool is_whole;
 
 	if (!page.file)

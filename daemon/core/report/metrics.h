@@ -12,6 +12,7 @@
 
 struct metrics_times;
 struct service;
+struct viewer;
 
 void metrics_time_add(struct metrics_times *times, uint64_t time_us);
 
@@ -19,4 +20,4 @@ void metrics_time_add(struct metrics_times *times, uint64_t time_us);
 #define METRICS_TYPE_TEXT "text/plain; version=0.0.4; charset=utf-8"
 
 /* Freed with free(); NULL: there is no memory. */
-char *metrics_text(const struct service *service, bool open);
+char *metrics_text(const struct service *service, const struct viewer *viewer, bool open);

@@ -5,6 +5,7 @@
 
 #include "daemon/core/model/memory/segments.h"
 #include "daemon/core/model/model.h"
+#include "daemon/core/model/viewer.h"
 #include "daemon/core/model/ranks/seal.h"
 #include "daemon/core/report/report_scores.h"
 #include "daemon/core/state/service_state.h"
@@ -22,12 +23,12 @@ struct profile_metric {
 	bool (*value)(const struct model *model, uint32_t profile, const struct slot_profile *facts, double *ret_value);
 };
 
-uint64_t metrics_models_count(const struct service *service)
+uint64_t metrics_models_count(const struct service *service, const struct viewer *viewer)
 {
 	uint64_t count = 0;
 
 	LIST_EACH (model, &service->models, link)
-		count += model_is_listed(model);
+		count += viewer_lists(viewer, model);
 	return count;
 }
 
@@ -199,7 +200,7 @@ static void model_metric_write(struct exposition *page, const struct service *se
 
 	exposition_family(page, metric->kind, metric->name, metric->unit, metric->help);
 	LIST_EACH (model, &service->models, link)
-		if (model_is_listed(model) && metric->value(service, model, &value))
+		if (viewer_lists(page->viewer, model) && metric->value(service, model, &value))
 			exposition_sample(page, model->name, NULL, NULL, value);
 }
 
@@ -212,7 +213,7 @@ static void stages_write(struct exposition *page, const struct service *service)
 	LIST_EACH (model, &service->models, link) {
 		uint64_t counts[4] = { 0 };
 
-		if (!model_is_listed(model) || !model_is_available(model))
+		if (!viewer_lists(page->viewer, model) || !model_is_available(model))
 			continue;
 		for (uint32_t r = 0; r < model->world; r++)
 			for (uint32_t i = 0; i < model->stage_count; i++)
@@ -232,7 +233,7 @@ static void slots_write(struct exposition *page, const struct service *service)
 	LIST_EACH (model, &service->models, link) {
 		uint64_t counts[5] = { 0 };
 
-		if (!model_is_listed(model) || !model_is_available(model))
+		if (!viewer_lists(page->viewer, model) || !model_is_available(model))
 			continue;
 		for (uint32_t i = 0; i < model->versions.slot_count; i++) {
 			bool is_current = (int32_t)i == model->versions.current;
@@ -259,7 +260,7 @@ static void engines_write(struct exposition *page, const struct service *service
 		else
 			exposition_family(page, GAUGE, "emad_engine_lag_steps", "steps", "steps from there to the newest version");
 		LIST_EACH (model, &service->models, link) {
-			for (uint32_t i = 0; model_is_listed(model) && i < model->engines.count; i++) {
+			for (uint32_t i = 0; viewer_lists(page->viewer, model) && i < model->engines.count; i++) {
 				const struct engine *engine = &model->engines.items[i];
 
 				if (engine->has_step)
@@ -349,7 +350,7 @@ static void profile_metric_write(struct exposition *page, const struct service *
 
 	exposition_family(page, GAUGE, metric->name, metric->unit, metric->help);
 	LIST_EACH (model, &service->models, link)
-		for (uint32_t p = 0; model_is_listed(model) && p < model->geometry->profile_count; p++)
+		for (uint32_t p = 0; viewer_lists(page->viewer, model) && p < model->geometry->profile_count; p++)
 			if (metric->value(model, p, model_newest_facts(model, p), &value))
 				exposition_sample(page, model->name, "profile", model->geometry->profiles[p].name, value);
 }

@@ -127,7 +127,8 @@ static json_t *change_rows(bool *whole, const struct model *model)
 	return rows;
 }
 
-char *report_history(const struct service *service, const char *name, const struct model *model, const struct store_job *job)
+char *report_history(const struct service *service, const struct viewer *viewer, const char *name, const struct model *model,
+		     const struct store_job *job)
 {
 	const struct slot_header *newest = model ? versions_newest(&model->versions) : NULL;
 	bool is_whole = true, *whole = &is_whole;
@@ -145,8 +146,8 @@ char *report_history(const struct service *service, const char *name, const stru
 	disk_members(whole, job, root);
 	report_put(whole, root, "changes", model ? change_rows(whole, model) : json_array());
 	report_put(whole, root, "continued_by", model ? report_continued(&model->facts) : json_null());
-	report_runs_members(whole, service, name, root);
-	report_put(whole, root, "scored", report_scored_versions(whole, service, name, model));
+	report_runs_members(whole, service, viewer, name, root);
+	report_put(whole, root, "scored", report_scored_versions(whole, service, viewer, name, model));
 	report_disk_members(whole, service, name, root);
 	return report_dump(root, is_whole);
 }

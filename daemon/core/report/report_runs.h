@@ -9,18 +9,20 @@
 
 struct model;
 struct service;
+struct viewer;
 
 /* Adds "run" and "archived". The name needs no model in memory; catalog_knows says whether the answer is up to date. */
-void report_runs_members(bool *whole, const struct service *service, const char *name, json_t *root);
+void report_runs_members(bool *whole, const struct service *service, const struct viewer *viewer, const char *name, json_t *root);
 
 /* The versions that are on disk for scores and count for no archived run, newest first. model: the current run, or NULL. */
-json_t *report_scored_versions(bool *whole, const struct service *service, const char *name, const struct model *model);
+json_t *report_scored_versions(bool *whole, const struct service *service, const struct viewer *viewer, const char *name,
+			       const struct model *model);
 
 /* Adds how much a name takes on disk: "disk_bytes", "aside_bytes", "marked_bytes", "aside_us". */
 void report_disk_members(bool *whole, const struct service *service, const char *name, json_t *row);
 
 /* The whole answer to `list`, from a JSON array of the models in memory. NULL: out of memory. */
-char *report_list_join(struct service *service, const char *resident_rows);
+char *report_list_join(struct service *service, const struct viewer *viewer, const char *resident_rows);
 
 /* The member "best" of a row of `list`. */
 json_t *report_best(const char *name, const char *profile, double value, uint64_t step);

@@ -12,6 +12,7 @@
 #include "daemon/core/common/attributes.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/model/scores.h"
+#include "daemon/core/model/viewer.h"
 #include "daemon/core/report/exposition.h"
 #include "daemon/core/state/service_state.h"
 
@@ -183,10 +184,10 @@ void metrics_scores_write(struct exposition *page, const struct service *service
 {
 	exposition_family(page, GAUGE, "emad_score", "", "the latest score of an EMA");
 	LIST_EACH (model, &service->models, link)
-		if (model_is_listed(model))
+		if (viewer_lists(page->viewer, model))
 			latest_write(page, model);
 	exposition_family(page, GAUGE, "emad_best_score", "", "the best score of a model, and of which EMA it is");
 	LIST_EACH (model, &service->models, link)
-		if (model_is_listed(model))
+		if (viewer_lists(page->viewer, model))
 			best_write(page, model);
 }

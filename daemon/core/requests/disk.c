@@ -50,9 +50,10 @@ static bool is_written(struct call *call, struct model *model, uint64_t ticket)
 	return checkpoint_request(call, model, ticket);
 }
 
-/* Has every model written. Models without a version have nothing to write. */
+/* Has every model written that the peer may train. Models without a version have nothing to write. */
 static int all_answer(struct call *call, uint64_t ask)
 {
+	const struct viewer viewer = viewer_of_peer(&call->service->settings, &call->exchange->peer, ACCESS_PUSH);
 	bool waits = false;
 	int code = 0;
 
@@ -60,7 +61,8 @@ static int all_answer(struct call *call, uint64_t ask)
 		struct reason before = call->reason;
 		int wrong;
 
-		if (!model_is_available(model) || (call->request->finished && model_has_trainer(model)))
+		if (!model_is_available(model) || !viewer_sees(&viewer, &model->facts.owner) ||
+		    (call->request->finished && model_has_trainer(model)))
 			continue;
 		wrong = check(call, model);
 		if (!wrong && !is_written(call, model, ask))

@@ -73,7 +73,7 @@ static int step_missing(struct call *call, const struct model *model)
 	reason_set(&call->reason, 0,
 	           "step %" PRIu64 " of '%s' is no longer in memory; available steps: %s",
 	           call->request->step, model->name, steps);
-	(void)steps_name_archived(call->service, model->name, call->request->step, &call->reason);
+	(void)steps_name_archived(call->service, &call->viewer, model->name, call->request->step, &call->reason);
 	return STATUS_ENOVERSION;
 }
 

@@ -9,6 +9,7 @@
 #include <inttypes.h>
 #include <stdio.h>
 
+#include "daemon/core/model/viewer.h"
 #include "daemon/core/store/checkpoint.h"
 #include "proto/util/quantity.h"
 
@@ -28,7 +29,7 @@ static void age_text(uint64_t age_ms, char *text, size_t text_capacity)
 
 void service_summary(const struct service *service, const struct instant *now, char *text, size_t text_capacity)
 {
-	const struct checkpoint_news news = checkpoint_news(service);
+	const struct checkpoint_news news = checkpoint_news(service, &VIEWER_OF_ALL);
 	uint64_t count = 0, step = 0;
 	uint32_t lag = 0;
 	char age[32];

@@ -18,6 +18,7 @@
 struct call;
 struct model;
 struct service;
+struct viewer;
 
 /* Begins the model's checkpoint if one is due. */
 void checkpoint_settle(struct service *service, const struct instant *now, struct model *model);
@@ -78,7 +79,7 @@ void checkpoint_hasten(struct service *service, struct model *model);
 struct checkpoint_news {
 	const struct model *latest, *failing;
 };
-struct checkpoint_news checkpoint_news(const struct service *service);
+struct checkpoint_news checkpoint_news(const struct service *service, const struct viewer *viewer);
 
 /* Whether the daemon has a place for checkpoints. */
 bool checkpoint_possible(const struct service *service);

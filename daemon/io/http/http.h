@@ -41,6 +41,7 @@ struct http_options {
 	void (*wake)(void *context); /* called on any thread, when http_poll must be called */
 	/* The loop thread calls the others. */
 	bool (*request)(void *context, const struct web_request *request, struct web_answer *ret_answer); /* web_handle */
+	void (*judge)(void *context, const struct web_request *request); /* see http_judge */
 	void (*gone)(void *context, uint64_t peer); /* a download has ended, or a request that waits */
 	bool (*is_over)(void *context, uint64_t peer, uint64_t since_ms); /* web_is_over */
 	/* Says that another program listens at an address, which is then left out; NULL: that is an error. */
@@ -56,6 +57,9 @@ void http_poll(struct http *http);
 /* Sends the answer of a request that `request` has left open. False: it is a download that cannot be sent, and gets
  * code 503. */
 bool http_reply(struct http *http, const struct web_request *request);
+
+/* Calls `judge` for each request that waits, because what users may do has changed. */
+void http_judge(struct http *http);
 
 /* Closes connections whose time is over; to be called every few seconds. */
 void http_sweep(struct http *http);

@@ -87,18 +87,6 @@ fail:
 	                                        "-ltnp' shows it)" : "");
 }
 
-bool http_socket_is_loopback(int fd)
-{
-	union place place = { .any.sa_family = AF_UNSPEC };
-	socklen_t bytes = sizeof place;
-	char name[INET6_ADDRSTRLEN + 16];
-	bool is_loopback;
-
-	(void)getsockname(fd, &place.any, &bytes);
-	place_name(&place, name, sizeof name, &is_loopback);
-	return is_loopback;
-}
-
 void http_socket_name(int fd, char *name, size_t capacity, bool *ret_is_loopback)
 {
 	union place place;

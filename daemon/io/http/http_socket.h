@@ -12,8 +12,5 @@
 /* Listens at an address. -errno with a sentence. */
 int http_socket_listen(const struct address *address, int waiting_count_max, int *ret_fd, struct reason *reason);
 
-/* Whether a connection came to an address that only processes of this host can connect to. */
-bool http_socket_is_loopback(int fd);
-
 /* Where a socket is, for people, and whether only processes of this host can connect to it as to their own. */
 void http_socket_name(int fd, char *name, size_t capacity, bool *ret_is_loopback);

@@ -312,17 +312,6 @@ def wait_until(condition, seconds: float = WAIT_SECONDS):
         time.sleep(0.02)
 
 
-def test_lists_of_readers_close_what_has_no_users(tmp_path):
-    process = DaemonProcess(tmp_path, f"{HTTP_SETTINGS}[access]\nread-users={os.getuid()}\n")
-    process.start()
-    try:
-        answer = Web(process).json("/v1/models", 403)
-        assert "http-token-file" in answer["message"]
-        assert Web(process).request("/healthz").status == 200
-    finally:
-        process.kill()
-
-
 @pytest.mark.parametrize(
     "text, mode, part",
     [

@@ -125,7 +125,7 @@ def test_a_right_that_was_taken_ends_what_waits_for_it(start, place, attach):
 
 
 def test_one_user_does_not_fill_what_may_wait(start, place):
-    start("[access]\nsocket-mode=0666\n[limits]\nwaiting-max=8\n")
+    start(f"[access]\nsocket-mode=0666\nread-users={BOB}\n[limits]\nwaiting-max=8\n")
     assert register(User(place, ALICE), "net")["status"] == 0
     bob = User(place, BOB)
     for lease in range(1, 6):
@@ -201,7 +201,8 @@ def test_whoever_waits_for_room_in_vain_is_told_the_limit(start, place):
 
 @pytest.mark.long
 def test_one_user_does_not_take_all_downloads(start, place):
-    daemon = start(f"{HTTP_SETTINGS}http-connections-max=8\n[limits]\nlease-min=1h\n")
+    readers = f"[access]\nread-users={ALICE} {BOB}\n"
+    daemon = start(f"{HTTP_SETTINGS}http-connections-max=8\n[limits]\nlease-min=1h\n{readers}")
     count = 8 << 20
     with (
         emad.Client(daemon.url) as client,

@@ -42,7 +42,7 @@ static const struct {
 	{ { { 7, 7, 7 }, { 0 } }, 0, 0, 9, 0 },
 	/* A list closes its class, and nothing else. */
 	{ { { 1001, 0, 0 }, { 0 } }, 1001, 1, 9, ADMIN },
-	{ { { 1001, 0, 0 }, { 0 } }, 1002, 1, 9, READ | ADMIN },
+	{ { { 1001, 7, 0 }, { 0 } }, 1002, 1, 9, READ | PUSH | ADMIN },
 	{ { { 0, 1001, 0 }, { 0 } }, 1001, 1, 9, ADMIN },
 	{ { { 0, 1001, 0 }, { 0 } }, 1002, 1, 9, PUSH | ADMIN },
 	/* Who is listed for a class gets those below it. */
@@ -54,10 +54,12 @@ static const struct {
 	{ { { 0 }, { 0, 2001, 0 } }, 1001, 2001, 9, ADMIN },
 	{ { { 0 }, { 0, 2001, 0 } }, 1001, 1, 2001, ADMIN },
 	{ { { 0 }, { 0, 2001, 0 } }, 1001, 1, 9, PUSH | ADMIN },
-	{ { { 0 }, { 2001, 0, 0 } }, 1001, 1, 9, READ | ADMIN },
+	{ { { 0 }, { 2001, 7, 0 } }, 1001, 1, 9, READ | PUSH | ADMIN },
 	{ { { 0 }, { 0, 0, 2001 } }, 1001, 1, 2001, 0 },
 	/* A number of a user is none of a group. */
-	{ { { 2001, 0, 0 }, { 0 } }, 1001, 2001, 2001, READ | ADMIN },
+	{ { { 0, 2001, 0 }, { 0 } }, 1001, 2001, 2001, PUSH | ADMIN },
+	/* Whoever may train reads their own runs, whatever the list of readers says. */
+	{ { { 1001, 0, 0 }, { 0 } }, 1002, 1, 9, ADMIN },
 	/* A peer that is not known is on no list. */
 	{ { { 7, 7, 7 }, { 7, 7, 7 } }, -1, -1, 9, READ | PUSH | ADMIN },
 };
@@ -67,7 +69,7 @@ START_TEST(a_peer_is_let_into_what_the_lists_say)
 	struct access_rules rules = rules_of(&rows[_i].rules);
 	struct access_peer peer = { .uid = rows[_i].uid, .gid = rows[_i].gid, .groups = &rows[_i].group, .group_count = 1 };
 
-	ck_assert_uint_eq(access_refused(&rules, OWN, &peer), rows[_i].refused);
+	ck_assert_uint_eq(access_refused(&rules, OWN, &peer) & (READ | PUSH | ADMIN), rows[_i].refused);
 }
 END_TEST
 
@@ -83,15 +85,18 @@ START_TEST(groups_are_wanted_where_a_list_has_some)
 }
 END_TEST
 
-START_TEST(who_may_push_unasked_is_told_where_readers_are_listed)
+START_TEST(only_a_list_lets_a_class_reach_the_runs_of_others)
 {
-	struct access_rules rules = { 0 };
+	const uint32_t read = ACCESS_OWN_ONLY(ACCESS_READ), push = ACCESS_OWN_ONLY(ACCESS_PUSH);
+	const struct access_rules none = { 0 }, lists = rules_of(&(struct rules_row){ { 1, 2, 3 }, { 0 } });
+	const uint32_t wanted[] = { 0, push, 0, 0, read | push };
 
-	ck_assert_ptr_null(access_gap(&rules));
-	rules.users[ACCESS_READ].count = 1;
-	ck_assert_ptr_nonnull(strstr(access_gap(&rules), "everybody who can connect may train"));
-	rules.groups[ACCESS_PUSH].count = 1;
-	ck_assert_ptr_null(access_gap(&rules));
+	for (uint32_t uid = 0; uid < 5; uid++) {
+		const struct access_peer peer = { .uid = uid, .gid = uid };
+
+		ck_assert_uint_eq(access_refused(&lists, OWN, &peer) & (read | push), wanted[uid]);
+		ck_assert_uint_eq(access_refused(&none, OWN, &peer) & (read | push), uid == 0 ? 0 : read | push);
+	}
 }
 END_TEST
 
@@ -101,6 +106,6 @@ int main(void)
 
 	tcase_add_loop_test(tcase, a_peer_is_let_into_what_the_lists_say, 0, sizeof rows / sizeof rows[0]);
 	tcase_add_test(tcase, groups_are_wanted_where_a_list_has_some);
-	tcase_add_test(tcase, who_may_push_unasked_is_told_where_readers_are_listed);
+	tcase_add_test(tcase, only_a_list_lets_a_class_reach_the_runs_of_others);
 	return run_suite(suite_of(tcase));
 }

@@ -194,7 +194,7 @@ END_TEST
 START_TEST(who_may_not_ask_learns_nothing)
 {
 	const struct web_rules token = { .token = "the right token", .is_ready = true };
-	const struct web_rules unread = { .token = "", .is_unread = true };
+	const struct web_rules unread = { .token = "", .refused = 1 << ACCESS_READ };
 	struct web_request request = { .path = "/v1/models", .token = "the right token" };
 
 	ck_assert_int_eq(ask_with(&request, &token), 200);
@@ -209,8 +209,13 @@ START_TEST(who_may_not_ask_learns_nothing)
 	ck_assert_int_eq(ask_with(&request, &unread), 403);
 	request.path = "/readyz";
 	ck_assert_int_eq(ask_with(&request, &unread), 503);
-	request = (struct web_request){ .path = "/", .is_loopback = true, .host = "evil.example:80" };
+	request = (struct web_request){ .path = "/", .host = "evil.example:80" };
 	ck_assert_int_eq(ask_with(&request, &open_rules), 421);
+	request.token = "the right token";
+	ck_assert_int_eq(ask_with(&request, &token), 200);
+	request = (struct web_request){ .path = "/metrics", .uid = -1 };
+	ck_assert_int_eq(ask_with(&request, &open_rules), 403);
+	ck_assert_int_eq(ask_with(&request, &token), 401);
 	request.token = "the right token";
 	ck_assert_int_eq(ask_with(&request, &token), 200);
 }

@@ -4,85 +4,52 @@
 #include "client/connection/gather.h"
 
 #include <errno.h>
-#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 
 #include "client/connection/batch_job.h"
 #include "client/connection/node_daemon.h"
 #include "client/connection/wait.h"
-#include "proto/format/json_read.h"
+#include "client/runs/run_report.h"
+#include "proto/format/json_text.h"
 
 /* A trainer lists the models when it starts, and must not wait long for another job's daemon. */
 enum { ROW_TIMEOUT_MS = 3000 };
 
-static const char LIST_HEAD_TEXT[] = "{\"models\":[";
-
 struct gathering {
 	struct emad_client *client;
-	char **json;
+	const char *json;
+	json_t *list; /* owned; `json` with the neighbours' rows, or NULL before the first of them */
 	const struct request *request;
 	char linked[RUNTIME_DIR_BYTES]; /* from node_daemon_follow */
 	int64_t deadline_ms;
 	struct reason *reason;
 };
 
-static bool row_is_of(struct json_read row, const char *model)
+/* Puts a neighbour's row of a model in the place of this daemon's, or else first. */
+static int row_replace(struct gathering *gathering, const char *model, json_t *live, const char *job)
 {
-	char key[8], name[MODEL_NAME_BYTES_MAX + 1];
+	json_t *rows, *old;
 
-	for (char mark = '{'; json_read_take(&row, mark); mark = ',') {
-		if (json_read_word(&row, key, sizeof(key), NULL) != 0 || !json_read_take(&row, ':'))
-			return false;
-		if (strcmp(key, "model") == 0)
-			return json_read_word(&row, name, sizeof(name), NULL) == 0 && strcmp(name, model) == 0;
-		if (json_read_skip(&row, NULL) != 0)
-			return false;
-	}
-	return false;
-}
-
-/* The text of a model's row in a list. If there is none, it is the empty text where the rows begin; NULL: no list. */
-static struct text row_find(const char *list, size_t bytes, const char *model)
-{
-	const size_t head_bytes = strlen(LIST_HEAD_TEXT);
-	struct json_read reader;
-
-	if (bytes <= head_bytes || memcmp(list, LIST_HEAD_TEXT, head_bytes) != 0)
-		return (struct text){.bytes = NULL};
-	reader = (struct json_read){.begin = list, .at = list + head_bytes, .end = list + bytes};
-	do {
-		const struct json_read row = reader;
-
-		if (json_read_skip(&reader, NULL) == 0 && row_is_of(row, model))
-			return (struct text){.bytes = row.at, .count = (uint32_t)(reader.at - row.at)};
-	} while (json_read_take(&reader, ','));
-	return (struct text){.bytes = list + head_bytes};
-}
-
-static int row_replace(char **json, const char *model, struct text live, const char *job)
-{
-	const struct text old = row_find(*json, strlen(*json), model);
-	char *changed;
-
-	if (!old.bytes || live.count == 0)
-		return 0;
-	/* The names of jobs' directories have no characters that JSON escapes. */
-	if (asprintf(&changed, "%.*s%.*s,\"job\":\"%s\"}%s%s", (int)(old.bytes - *json), *json, (int)live.count - 1,
-		     live.bytes, job, old.count == 0 && *old.bytes != ']' ? "," : "", old.bytes + old.count) < 0)
+	if (!gathering->list && json_text_parse_optional(gathering->json, &gathering->list) != 0)
 		return -ENOMEM;
-	free(*json);
-	*json = changed;
-	return 0;
+	rows = json_object_get(gathering->list, "models");
+	old = run_list_row(gathering->list, model);
+	if (json_object_set_new(live, "job", json_string(job)) != 0)
+		return -ENOMEM;
+	if (old)
+		return json_object_clear(old) || json_object_update(old, live) ? -ENOMEM : 0;
+	return rows && json_array_insert(rows, 0, live) ? -ENOMEM : 0;
 }
 
 static int row_gather(void *context, const char *model)
 {
-	const struct gathering *gathering = context;
+	struct gathering *gathering = context;
 	struct request request = {.operation = OP_LIST};
 	const struct client_message message = {.request = &request};
 	struct client_answer answer;
 	struct neighbour neighbour;
+	json_t *list = NULL, *live;
 	int code;
 
 	request_set(&request, model, text_of(model));
@@ -90,19 +57,30 @@ static int row_gather(void *context, const char *model)
 	    client_exchange_with(gathering->client, &neighbour, &message, wait_deadline(ROW_TIMEOUT_MS), &answer,
 				 NULL) != 0)
 		return 0;
-	code = row_replace(gathering->json, model, row_find((const char *)answer.body, answer.body_bytes, model),
-			   neighbour.job);
+	code = json_text_parse((const char *)answer.body, answer.body_bytes, &list, NULL);
+	live = run_list_row(list, model);
+	if (live)
+		code = row_replace(gathering, model, live, neighbour.job);
+	json_decref(list);
 	client_answer_finish(&answer);
-	return code;
+	return code == -ENOMEM ? code : 0;
 }
 
 int gather_list(struct emad_client *client, char **json)
 {
-	struct gathering gathering = {.client = client, .json = json};
+	struct gathering gathering = {.client = client, .json = *json};
+	const char *runtime_dir = client->address->runtime_dir;
+	int code = runtime_dir[0] ? neighbours_visit_models(runtime_dir, row_gather, &gathering) : 0;
+	char *text = code ? NULL : json_text(gathering.list);
 
-	return client->address->runtime_dir[0]
-		       ? neighbours_visit_models(client->address->runtime_dir, row_gather, &gathering)
-		       : 0;
+	if (text) {
+		free(*json);
+		*json = text;
+	} else if (code == 0 && gathering.list) {
+		code = -ENOMEM;
+	}
+	json_decref(gathering.list);
+	return code;
 }
 
 static int checkpoint_ask(const struct gathering *gathering, const struct neighbour *neighbour)

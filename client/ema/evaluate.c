@@ -7,7 +7,7 @@
 #include "client/connection/client.h"
 #include "client/connection/error.h"
 #include "client/ema/outage.h"
-#include "client/files/json_slice.h"
+#include "client/runs/run_report.h"
 #include "proto/util/lineage.h"
 
 #include <errno.h>
@@ -41,23 +41,24 @@ struct run_state {
 
 static int state_request(struct emad_client *client, const char *model, struct run_state *ret_state)
 {
-	char *json = NULL;
-	const int code = emad_show_json(client, model, -1, &json);
-	const struct json_slice shown = json_slice_of(json), node = json_slice_member(shown, "node");
-	struct json_slice ranks = json_slice_member(shown, "ranks"), row;
+	json_t *shown, *row;
+	size_t i;
+	const int code = run_report_request(emad_summary_json, client, model, -1, &shown);
 
 	*ret_state = (struct run_state){
-		.step = json_slice_number(json_slice_member(shown, "step"), 0),
-		.published_us = json_slice_number(json_slice_member(shown, "last_update_us"), 0),
-		.has_ended = json_slice_is(json_slice_member(shown, "closed"), "true"),
-		.is_trained = node.bytes > 0 && !json_slice_is(node, "null"),
-		.is_provisional = json_slice_is(json_slice_member(shown, "provisional"), "true"),
-		.is_resuming = json_slice_is(json_slice_member(shown, "resuming"), "true"),
+		.step = member_number(shown, "step", 0),
+		.published_us = member_number(shown, "last_update_us", 0),
+		.has_ended = member_is_true(shown, "closed"),
+		.is_trained = json_is_string(json_object_get(shown, "node")),
+		.is_provisional = member_is_true(shown, "provisional"),
+		.is_resuming = member_is_true(shown, "resuming"),
 	};
-	(void)json_slice_string(json_slice_member(shown, "lineage"), ret_state->lineage, sizeof(ret_state->lineage));
-	while (json_slice_next(&ranks, &row))
-		ret_state->is_trained |= json_slice_is(json_slice_member(row, "attached"), "true");
-	emad_free(json);
+	(void)snprintf(ret_state->lineage, sizeof(ret_state->lineage), "%s", member_string(shown, "lineage"));
+	json_array_foreach(json_object_get(shown, "ranks"), i, row)
+	{
+		ret_state->is_trained |= member_is_true(row, "attached");
+	}
+	json_decref(shown);
 	return code;
 }
 
@@ -199,20 +200,20 @@ void emad_watch_close(struct emad_watch *watch)
 int emad_view_open_best(struct emad_client *client, const char *model, const char *metric, int timeout_ms,
 			struct emad_view **ret_view)
 {
-	char kept[MODEL_NAME_BYTES_MAX + 1], tried[sizeof(kept)] = "", profile[PROFILE_NAME_BYTES_MAX + 1], *json;
+	char kept[MODEL_NAME_BYTES_MAX + 1], tried[sizeof(kept)] = "", profile[PROFILE_NAME_BYTES_MAX + 1];
+	json_t *report;
 	int code;
 
 	if (!metric)
 		return error_set(EMAD_EARGUMENT, "metric is NULL");
 	/* A better version may replace the best one between the two requests. */
-	while ((code = emad_scores_json(client, model, timeout_ms, &json)) == 0) {
-		const struct json_slice scores = json_slice_member(json_slice_of(json), "scores");
-		const struct json_slice best = json_slice_member(json_slice_member(scores, metric), "best");
-		const bool is_kept = json_slice_string(json_slice_member(best, "model"), kept, sizeof(kept)) &&
-				     json_slice_string(json_slice_member(best, "profile"), profile, sizeof(profile));
+	while ((code = run_report_request(emad_scores_json, client, model, timeout_ms, &report)) == 0) {
+		const json_t *best = json_object_get(json_object_get(json_object_get(report, "scores"), metric), "best");
 
-		emad_free(json);
-		if (!is_kept || strcmp(kept, tried) == 0)
+		(void)snprintf(kept, sizeof(kept), "%s", member_string(best, "model"));
+		(void)snprintf(profile, sizeof(profile), "%s", member_string(best, "profile"));
+		json_decref(report);
+		if (!kept[0] || strcmp(kept, tried) == 0)
 			return error_set(EMAD_ENOVERSION, "'%s' has no stored best version by '%s'", model, metric);
 		code = emad_view_open(client, strcpy(tried, kept), profile, 0, timeout_ms, ret_view);
 		if (code != EMAD_ENOVERSION && code != EMAD_ENOMODEL)

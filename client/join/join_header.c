@@ -4,9 +4,8 @@
  */
 #include "client/join/join_inner.h"
 
-#include "client/files/json_slice.h"
-#include "client/files/text_stream.h"
 #include "proto/format/image.h"
+#include "proto/format/json_text.h"
 
 #include <errno.h>
 #include <stdio.h>
@@ -15,50 +14,41 @@
 
 static const char ATTRIBUTES_KEY[] = "emad.attributes";
 
-static void name_write(FILE *text, const char *name, size_t name_bytes)
+/* Returns the value of the attribute emad.tied, or NULL if memory runs out. */
+static json_t *ties_of(const struct join_header *header)
 {
-	fputc('"', text);
-	for (size_t i = 0; i < name_bytes; i++) {
-		if (name[i] == '"' || name[i] == '\\')
-			fputc('\\', text);
-		fputc(name[i], text);
-	}
-	fputc('"', text);
-}
+	json_t *ties = json_object();
 
-static void attributes_write(const struct join_header *header, FILE *text)
-{
-	struct json_slice rest = json_slice_of(safetensors_metadata_get(header->first, ATTRIBUTES_KEY)), key, value;
-	const char *comma = "";
-
-	fputc('{', text);
-	while (json_slice_next_member(&rest, &key, &value)) {
-		if (json_slice_is(key, "\"emad.nodes\"") || json_slice_is(key, "\"emad.tied\""))
-			continue;
-		fprintf(text, "%s%.*s:%.*s", comma, (int)key.bytes, key.text, (int)value.bytes, value.text);
-		comma = ",";
-	}
-	if (header->tie_count > 0)
-		fprintf(text, "%s\"emad.tied\":{", comma);
 	for (size_t i = 0; i < header->tie_count; i++) {
-		name_write(text, header->ties[i].name, header->ties[i].name_bytes);
-		fputc(':', text);
-		name_write(text, header->ties[i].own_name, header->ties[i].own_name_bytes);
-		fputc(i + 1 < header->tie_count ? ',' : '}', text);
+		char name[TENSOR_NAME_BYTES_MAX + 1];
+
+		(void)snprintf(name, sizeof(name), "%.*s", (int)header->ties[i].name_bytes, header->ties[i].name);
+		if (json_object_set_new(ties, name, json_stringn(header->ties[i].own_name, header->ties[i].own_name_bytes))) {
+			json_decref(ties);
+			return NULL;
+		}
 	}
-	fputc('}', text);
+	return ties;
 }
 
 /* Returns the joined file's attributes as JSON, which the caller frees, or NULL if memory runs out. */
 static char *attributes_format(const struct join_header *header)
 {
-	struct text_stream stream;
-	char *text;
+	json_t *attributes;
+	char *text = NULL;
 
-	if (text_stream_open(&stream) != 0)
+	if (json_text_parse_optional(safetensors_metadata_get(header->first, ATTRIBUTES_KEY), &attributes) != 0)
 		return NULL;
-	attributes_write(header, stream.file);
-	return text_stream_close(&stream, &text) == 0 ? text : NULL;
+	if (!json_is_object(attributes)) {
+		json_decref(attributes);
+		attributes = json_object();
+	}
+	(void)json_object_del(attributes, "emad.nodes");
+	(void)json_object_del(attributes, "emad.tied");
+	if (header->tie_count == 0 || json_object_set_new(attributes, "emad.tied", ties_of(header)) == 0)
+		text = json_text(attributes);
+	json_decref(attributes);
+	return text;
 }
 
 int join_header_parse(const struct join_header *header, struct safetensors **ret_contents, struct reason *reason)

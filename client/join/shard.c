@@ -3,7 +3,7 @@
  */
 #include "client/join/shard.h"
 
-#include "client/files/json_slice.h"
+#include "proto/format/json_text.h"
 #include "proto/tensor/convert.h"
 #include "proto/wire/layout.h"
 
@@ -16,78 +16,97 @@ enum { NODE_COUNT_MAX = 1 << 20, STEPS_COUNT = 16 };
 /* A skipped step changes SHARD_STEPS_TENSOR by about (1 - decay) / 2. Rounding errors stay far below this tolerance. */
 static const double STEPS_TOLERANCE = 1e-6;
 
-static struct json_slice metadata_of(const struct safetensors *contents, const char *key)
+static int metadata_parse(const struct safetensors *contents, const char *key, json_t **ret_value)
 {
-	return json_slice_of(safetensors_metadata_get(contents, key));
+	return json_text_parse_optional(safetensors_metadata_get(contents, key), ret_value);
 }
 
-static uint64_t hash_of(struct json_slice value)
+/* Returns a number that is equal for equal ids, whether they are strings or integers, and 0 for a missing one. */
+static uint64_t hash_of(const json_t *id)
 {
-	return value.bytes > 0 ? layout_checksum(value.text, value.bytes) : 0;
+	const json_int_t number = json_integer_value(id);
+
+	if (json_is_string(id))
+		return layout_checksum(json_string_value(id), json_string_length(id));
+	return id ? layout_checksum(&number, sizeof(number)) : 0;
 }
 
 /* Returns whether a version's values were loaded or rolled back at its own step, rather than averaged there. */
-static bool is_restored(const struct safetensors *contents)
+static bool is_restored(const json_t *history, uint64_t step)
 {
-	const struct json_slice step = metadata_of(contents, "emad.step");
-	struct json_slice history = metadata_of(contents, "emad.history"), entry;
-	bool found = false;
+	for (size_t i = json_array_size(history); i-- > 0;) {
+		const json_t *entry = json_array_get(history, i);
+		const char *change = member_string(entry, "change");
 
-	while (json_slice_next(&history, &entry)) {
-		const struct json_slice change = json_slice_member(entry, "change");
-
-		if (!json_slice_is(change, "\"schedule\"") && !json_slice_is(change, "\"started\""))
-			found = json_slice_equal(json_slice_member(entry, "step"), step);
+		if (strcmp(change, "schedule") != 0 && strcmp(change, "started") != 0)
+			return member_number(entry, "step", NO_STEP) == step;
 	}
-	return found;
+	return false;
 }
 
-int shard_init(struct shard *shard, const char *name, const struct safetensors *contents, struct reason *reason)
+/* Reads the attribute emad.nodes. Returns whether it is valid. */
+static bool mark_get(const json_t *nodes, struct shard_mark *ret_mark)
 {
-	const struct json_slice mark = json_slice_member(metadata_of(contents, "emad.attributes"), "emad.nodes");
-	const struct json_slice launch = json_slice_member(mark, "launch");
-	const uint64_t node = json_slice_number(json_slice_member(mark, "node"), 0);
-	const uint64_t node_count = json_slice_number(json_slice_member(mark, "nodes"), 1);
-	const uint64_t index = json_slice_number(json_slice_member(mark, "shard"), node);
-	const uint64_t count = json_slice_number(json_slice_member(mark, "shards"), node_count);
+	const json_t *launch = json_object_get(nodes, "launch");
+	const uint64_t node = member_number(nodes, "node", 0), node_count = member_number(nodes, "nodes", 1);
+	const uint64_t index = member_number(nodes, "shard", node), count = member_number(nodes, "shards", node_count);
 	const bool is_node_valid = node < node_count && node_count <= NODE_COUNT_MAX;
 	const bool is_index_valid = index < count && count <= node_count;
 
-	if (!is_node_valid || !is_index_valid)
-		return reason_set(reason, STATUS_ECORRUPT,
-				  "%s is damaged: its sharding metadata (emad.nodes) is invalid. Use another "
-				  "checkpoint",
-				  name);
-	shard->name = name;
-	shard->contents = contents;
-	shard->mark = (struct shard_mark){
-		.run = hash_of(json_slice_member(mark, "id")),
+	*ret_mark = (struct shard_mark){
+		.run = hash_of(json_object_get(nodes, "id")),
 		.launch = hash_of(launch),
 		.node = (uint32_t)node,
 		.node_count = (uint32_t)node_count,
 		.index = (uint32_t)index,
 		.count = (uint32_t)count,
-		.has_launch = launch.bytes > 0,
-		.is_copy = json_slice_is(json_slice_member(mark, "copy"), "true"),
-		.is_restored = is_restored(contents),
-		.is_unfinished = json_slice_member(metadata_of(contents, "emad.metadata"), "emad.unfinished").bytes > 0,
-		.partial_step = json_slice_number(metadata_of(contents, "emad.partial_step"), 0),
+		.has_launch = launch != NULL,
+		.is_copy = member_is_true(nodes, "copy"),
 	};
-	return 0;
+	return is_node_valid && is_index_valid;
 }
 
-bool shard_lineage(const struct safetensors *contents, struct lineage *ret_lineage)
+int shard_init(struct shard *shard, const char *name, const struct safetensors *contents, struct reason *reason)
 {
-	return shard_lineage_parse(metadata_of(contents, "emad.attributes"), ret_lineage);
+	json_t *attributes, *history = NULL, *metadata = NULL;
+	int code = metadata_parse(contents, "emad.attributes", &attributes);
+
+	if (code == 0)
+		code = metadata_parse(contents, "emad.history", &history);
+	if (code == 0)
+		code = metadata_parse(contents, "emad.metadata", &metadata);
+	if (code == 0 && !mark_get(json_object_get(attributes, "emad.nodes"), &shard->mark))
+		code = reason_set(reason, STATUS_ECORRUPT,
+				  "%s is damaged: its sharding metadata (emad.nodes) is invalid. Use another "
+				  "checkpoint",
+				  name);
+	shard->name = name;
+	shard->contents = contents;
+	shard->mark.is_restored = is_restored(history, safetensors_metadata_number(contents, "emad.step"));
+	shard->mark.is_unfinished = json_object_get(metadata, "emad.unfinished") != NULL;
+	shard->mark.partial_step = safetensors_metadata_number(contents, "emad.partial_step");
+	json_decref(attributes);
+	json_decref(history);
+	json_decref(metadata);
+	return code;
 }
 
-bool shard_lineage_parse(struct json_slice attributes, struct lineage *ret_lineage)
+int shard_lineage(const struct safetensors *contents, struct lineage *ret_lineage)
 {
-	const struct json_slice mark = json_slice_member(attributes, "emad.nodes");
-	char text[LINEAGE_TEXT_BYTES];
+	json_t *attributes;
+	const int code = metadata_parse(contents, "emad.attributes", &attributes);
 
-	return json_slice_string(json_slice_member(mark, "lineage"), text, sizeof(text)) && text[0] &&
-	       lineage_parse(text, strlen(text), ret_lineage);
+	shard_lineage_get(attributes, ret_lineage);
+	json_decref(attributes);
+	return code;
+}
+
+void shard_lineage_get(const json_t *attributes, struct lineage *ret_lineage)
+{
+	const char *text = member_string(json_object_get(attributes, "emad.nodes"), "lineage");
+
+	if (!lineage_parse(text, strlen(text), ret_lineage))
+		ret_lineage->count = 0;
 }
 
 /* ---- choosing ---------------------------------------------------------------------------------------------------- */

@@ -7,8 +7,8 @@
  */
 #pragma once
 
-#include "client/files/json_slice.h"
 #include "client/files/warnings.h"
+#include "proto/format/json_member.h"
 #include "proto/format/safetensors.h"
 #include "proto/util/lineage.h"
 
@@ -38,16 +38,16 @@ struct shard {
 typedef int shard_reader(void *context, uint32_t index, uint64_t offset, void *bytes, size_t byte_count,
 			 struct reason *reason);
 
-/* Initializes a shard, and reads its mark from `contents`. Returns 0, or STATUS_ECORRUPT if the mark is invalid. */
+/* Initializes a shard, and reads its mark from `contents`. Returns 0, STATUS_ECORRUPT or -ENOMEM. */
 int shard_init(struct shard *shard, const char *name, const struct safetensors *contents, struct reason *reason);
 
 /*
- * Reads the lineage, which is the history of resumes, that a multi-node job has stored in a version. Returns false if
- * the version has none.
+ * Reads the lineage, which is the history of resumes, that a multi-node job has stored in a version. It is empty if the
+ * version has none. Returns 0 or -ENOMEM.
  */
-bool shard_lineage(const struct safetensors *contents, struct lineage *ret_lineage);
-/* Works like shard_lineage, but takes the version's attributes as JSON. */
-bool shard_lineage_parse(struct json_slice attributes, struct lineage *ret_lineage);
+int shard_lineage(const struct safetensors *contents, struct lineage *ret_lineage);
+/* Works like shard_lineage, but takes the version's attributes. */
+void shard_lineage_get(const json_t *attributes, struct lineage *ret_lineage);
 
 /* Returns whether two shards of one step are parts of one version. */
 bool shard_marks_match(const struct shard_mark *one, const struct shard_mark *other);

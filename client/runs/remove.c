@@ -6,6 +6,7 @@
 #include "client/connection/error.h"
 #include "client/connection/own_daemon.h"
 #include "client/daemon_leave.h"
+#include "client/runs/run_report.h"
 #include "client/runs/spread_run.h"
 #include "proto/system/user_settings.h"
 
@@ -19,7 +20,7 @@ struct removal {
 	const char *model;
 	int timeout_ms;
 	struct shared_home home;
-	char *list;           /* owned; the daemon's models before the removal; NULL: the name has no copies */
+	json_t *list;         /* owned; the daemon's models before the removal; NULL: the name has no copies */
 	bool has_removed;     /* At least one daemon has removed something. */
 	uint64_t freed_bytes; /* the memory that the daemons have freed */
 	struct reason reason;
@@ -46,9 +47,9 @@ static int name_remove(struct removal *removal, struct emad_client *client, cons
 }
 
 /* Requests the list of all models, because a request for one name does not show other daemons' claims. */
-static int list_ask(struct removal *removal, struct emad_client *client, char **ret_list)
+static int list_ask(struct removal *removal, struct emad_client *client, json_t **ret_list)
 {
-	const int code = emad_list_json(client, removal->timeout_ms, ret_list);
+	const int code = run_list_request(client, removal->timeout_ms, ret_list);
 
 	return code ? reason_set(&removal->reason, code, "%s", emad_error()) : 0;
 }
@@ -57,16 +58,16 @@ static int list_ask(struct removal *removal, struct emad_client *client, char **
 static int idle_check(struct removal *removal, struct emad_client *client, const char *name)
 {
 	const bool is_listed = client == removal->client && removal->list;
-	char *list = NULL, host[256];
+	json_t *list = NULL;
 	int code = is_listed ? 0 : list_ask(removal, client, &list);
-	const struct json_slice row = spread_row_find(is_listed ? removal->list : list, name);
-	const bool is_elsewhere = json_slice_string(json_slice_member(row, "node"), host, sizeof(host));
+	const json_t *row = run_list_row(is_listed ? removal->list : list, name);
+	const char *host = json_string_value(json_object_get(row, "node"));
 
-	if (is_elsewhere || json_slice_number(json_slice_member(row, "ranks_attached"), 0) > 0)
+	if (host || member_number(row, "ranks_attached", 0) > 0)
 		code = reason_set(&removal->reason, STATUS_EBUSY,
 				  "'%s' is in use on %s, so nothing was removed: wait for that job to end",
-				  removal->model, is_elsewhere ? host : "this host");
-	free(list);
+				  removal->model, host ? host : "this host");
+	json_decref(list);
 	return code;
 }
 
@@ -104,14 +105,14 @@ static bool has_files(const char *directory, const char *model)
 /* Calls `step` for each DDP copy of the name, and for the name in each node's directory that `is_wanted` accepts. */
 static int others_visit(struct removal *removal, bool (*is_wanted)(const char *, const char *), removal_step *step)
 {
-	struct json_slice rows = json_slice_member(json_slice_of(removal->list), "models"), row;
-	char name[MODEL_NAME_BYTES_MAX + 1], original[MODEL_NAME_BYTES_MAX + 1];
+	const json_t *rows = json_object_get(removal->list, "models");
+	char original[MODEL_NAME_BYTES_MAX + 1];
 	const struct paths *nodes = &removal->home.nodes;
 	int code = 0;
 
-	while ((code == 0 || code == STATUS_ENOMODEL) && json_slice_next(&rows, &row)) {
-		const bool is_alike = json_slice_string(json_slice_member(row, "model"), name, sizeof(name)) &&
-				      strncmp(name, removal->model, strlen(removal->model)) == 0;
+	for (size_t i = 0; i < json_array_size(rows) && (code == 0 || code == STATUS_ENOMODEL); i++) {
+		const char *name = member_string(json_array_get(rows, i), "model");
+		const bool is_alike = strncmp(name, removal->model, strlen(removal->model)) == 0;
 
 		if (is_alike && shared_home_is_copy(&removal->home, name, original) &&
 		    strcmp(original, removal->model) == 0)
@@ -162,6 +163,6 @@ int emad_remove(struct emad_client *client, const char *model, int timeout_ms, u
 	if (code == 0 && ret_freed_bytes)
 		*ret_freed_bytes = removal.freed_bytes;
 	shared_home_finish(&removal.home);
-	free(removal.list);
+	json_decref(removal.list);
 	return error_report(code, &removal.reason);
 }

@@ -5,7 +5,9 @@
 
 #include "client/connection/error.h"
 #include "client/connection/own_daemon.h"
+#include "client/runs/run_report.h"
 #include "client/stored/stored_run.h"
+#include "proto/format/json_text.h"
 
 #include <errno.h>
 #include <stdio.h>
@@ -29,59 +31,56 @@ int spread_home_init(struct shared_home *home, const struct emad_client *client)
 	return strcmp(connected, found) == 0 ? shared_home_init(home, own.state_dir) : 0;
 }
 
-struct json_slice spread_row_find(const char *list, const char *model)
+static bool is_shard(const json_t *attributes)
 {
-	struct json_slice rows = json_slice_member(json_slice_of(list), "models"), row;
-	char name[MODEL_NAME_BYTES_MAX + 1];
-
-	while (json_slice_next(&rows, &row))
-		if (json_slice_string(json_slice_member(row, "model"), name, sizeof(name)) && strcmp(name, model) == 0)
-			return row;
-	return json_slice_of(NULL);
+	return member_number(json_object_get(attributes, "emad.nodes"), "nodes", 1) > 1;
 }
 
-static bool is_shard(struct json_slice attributes)
+/* Returns a view's attributes, which the caller releases, or NULL. */
+static json_t *attributes_of(struct emad_view *view)
 {
-	return json_slice_number(json_slice_member(json_slice_member(attributes, "emad.nodes"), "nodes"), 1) > 1;
-}
+	json_t *attributes;
 
-static struct json_slice attributes_of(struct emad_view *view)
-{
-	return json_slice_of(emad_view_metadata(view, "emad.attributes"));
+	(void)json_text_parse_optional(emad_view_metadata(view, "emad.attributes"), &attributes);
+	return attributes;
 }
 
 bool spread_view_is_shard(struct emad_view *view)
 {
-	return is_shard(attributes_of(view));
+	json_t *attributes = attributes_of(view);
+	const bool found = is_shard(attributes);
+
+	json_decref(attributes);
+	return found;
 }
 
 /*
  * Returns the last step that a version and a checkpoint have in common, ANY_STEP if they are of the same launch, or
  * NO_STEP if they share none.
  */
-static uint64_t shared_step(struct json_slice attributes, const struct stored_checkpoint *checkpoint)
+static uint64_t shared_step(const json_t *attributes, const struct stored_checkpoint *checkpoint)
 {
 	struct lineage lineage;
 
-	if (!checkpoint || !shard_lineage_parse(attributes, &lineage))
+	shard_lineage_get(attributes, &lineage);
+	if (!checkpoint || lineage.count == 0)
 		return NO_STEP;
 	return lineage_shared(&lineage, &checkpoint->job, ANY_STEP);
 }
 
 /* ---- finding the run --------------------------------------------------------------------------------------------- */
 
-/* Sets *ret_json to the result of `show`, but only if the run is in memory, because `show` would otherwise load it. */
-static int live_show(struct emad_client *client, const char *model, int timeout_ms, char **ret_json,
+/* Requests the run's report, but only if the run is in memory, because `show` would otherwise load it. */
+static int live_show(struct emad_client *client, const char *model, int timeout_ms, json_t **ret_shown,
 		     struct reason *reason)
 {
-	struct request list = {.operation = OP_LIST}, show = {.operation = OP_SHOW};
-	char *rows = NULL;
-	int code = client_model_json(client, &list, model, timeout_ms, &rows, reason);
+	json_t *list;
+	int code = run_report_request(run_row_json, client, model, timeout_ms, &list);
 
-	if (code == 0 && json_slice_is(json_slice_member(spread_row_find(rows, model), "state"), "\"memory\""))
-		code = client_model_json(client, &show, model, timeout_ms, ret_json, reason);
-	free(rows);
-	return code == STATUS_ENOMODEL ? 0 : code;
+	if (code == 0 && strcmp(member_string(run_list_row(list, model), "state"), "memory") == 0)
+		code = run_report_request(emad_summary_json, client, model, timeout_ms, ret_shown);
+	json_decref(list);
+	return code == 0 || code == STATUS_ENOMODEL ? 0 : reason_set(reason, code, "%s", emad_error());
 }
 
 /*
@@ -89,9 +88,9 @@ static int live_show(struct emad_client *client, const char *model, int timeout_
  * nodes' roles are unknown. The run then counts as joinable, so that readers open the directories and report the
  * damage.
  */
-static struct spread spread_of(const struct stored_run *run, bool is_damaged, const char *shown)
+static struct spread spread_of(const struct stored_run *run, bool is_damaged, const json_t *shown)
 {
-	const struct json_slice attributes = json_slice_member(json_slice_of(shown), "attributes");
+	const json_t *attributes = json_object_get(shown, "attributes");
 	const struct stored_node *first = NULL;
 	struct spread spread = {.is_sharded = false};
 	bool has_others = false;
@@ -122,7 +121,7 @@ int spread_find(struct emad_client *client, const struct shared_home *home, cons
 	char *const *nodes = home->nodes.items;
 	struct stored_run run;
 	bool has_name = false;
-	char *shown = NULL;
+	json_t *shown = NULL;
 	int code;
 
 	*ret_spread = (struct spread){.is_sharded = false};
@@ -137,7 +136,7 @@ int spread_find(struct emad_client *client, const struct shared_home *home, cons
 	if (code != -ENOMEM)
 		*ret_spread = spread_of(&run, code != 0, shown);
 	stored_run_close(&run);
-	free(shown);
+	json_decref(shown);
 	return code == -ENOMEM ? code : 0;
 }
 
@@ -191,19 +190,19 @@ static struct emad_view *archived_open(struct emad_client *client, const char *m
 {
 	static const char *const none[1];
 	const struct emad_view_options options = {.timeout_ms = timeout_ms, .tensors = none};
-	char name[MODEL_NAME_BYTES_MAX + 1], id[32], *history = NULL;
 	struct emad_view *view = NULL;
-	struct json_slice rows, row;
-	bool is_found = false;
+	json_t *history, *row;
+	size_t i;
 
-	(void)emad_runs_json(client, model, timeout_ms, &history);
-	rows = json_slice_member(json_slice_of(history), "archived");
-	while (!is_found && json_slice_next(&rows, &row))
-		is_found = json_slice_string(json_slice_member(row, "id"), id, sizeof(id)) &&
-			   strncasecmp(id, run, strlen(run)) == 0;
-	if (is_found && json_slice_string(json_slice_member(row, "model"), name, sizeof(name)))
-		(void)emad_view_open_with(client, name, NULL, &options, &view);
-	free(history);
+	(void)run_report_request(emad_runs_json, client, model, timeout_ms, &history);
+	json_array_foreach(json_object_get(history, "archived"), i, row)
+	{
+		if (strncasecmp(member_string(row, "id"), run, strlen(run)) == 0) {
+			(void)emad_view_open_with(client, member_string(row, "model"), NULL, &options, &view);
+			break;
+		}
+	}
+	json_decref(history);
 	return view;
 }
 
@@ -216,11 +215,14 @@ static bool is_lone_shard(struct emad_client *client, const struct shared_home *
 {
 	struct stored_node node;
 	struct emad_view *view = NULL;
+	json_t *attributes;
 	bool is_lone;
 
 	if (stored_node_init(&node, home->nodes.items[0], model) == 0 && node.head)
 		view = archived_open(client, model, run, timeout_ms);
-	is_lone = view && spread_view_is_shard(view) && shared_step(attributes_of(view), node.head) != ANY_STEP;
+	attributes = view ? attributes_of(view) : NULL;
+	is_lone = is_shard(attributes) && shared_step(attributes, node.head) != ANY_STEP;
+	json_decref(attributes);
 	emad_view_close(view);
 	stored_node_finish(&node);
 	return is_lone;

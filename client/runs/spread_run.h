@@ -7,7 +7,6 @@
 #pragma once
 
 #include "client/connection/client.h"
-#include "client/files/json_slice.h"
 #include "client/stored/shared_home.h"
 
 /*
@@ -15,9 +14,6 @@
  * *home stays empty. Returns 0 or -ENOMEM.
  */
 int spread_home_init(struct shared_home *home, const struct emad_client *client);
-
-/* Returns the row of a model in the result of a list request, or an empty slice. */
-struct json_slice spread_row_find(const char *list, const char *model);
 
 /* Returns whether a view has only one node's shard. */
 bool spread_view_is_shard(struct emad_view *view);

@@ -91,8 +91,7 @@ static int part_fill(struct part *part, const struct safetensors *contents)
 	if (code == 0)
 		code = value_copy(contents, "emad.updates", &part->updates);
 	part->has_step = step && number_parse(step, &part->step);
-	part->break_step = posthoc_history_break(safetensors_metadata_get(contents, "emad.history"));
-	return code;
+	return code ? code : posthoc_history_break(safetensors_metadata_get(contents, "emad.history"), &part->break_step);
 }
 
 static int part_read(const char *path, struct part *ret_part, struct reason *reason)

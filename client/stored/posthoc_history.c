@@ -5,49 +5,29 @@
 
 #include <string.h>
 
-#include "proto/format/json_read.h"
+#include "proto/format/json_member.h"
+#include "proto/format/json_text.h"
 
 struct entry {
 	uint64_t step, updates;
-	char change[16];
+	const char *change;
 };
-
-static bool entry_read(struct json_read *reader, struct entry *ret_entry)
-{
-	struct reason ignored;
-	char key[16];
-	int code;
-
-	*ret_entry = (struct entry){.step = 0};
-	if (!json_read_take(reader, '{'))
-		return false;
-	do {
-		if (json_read_word(reader, key, sizeof key, &ignored) != 0 || !json_read_take(reader, ':'))
-			return false;
-		if (strcmp(key, "step") == 0)
-			code = json_read_number(reader, &ret_entry->step, &ignored);
-		else if (strcmp(key, "updates") == 0)
-			code = json_read_number(reader, &ret_entry->updates, &ignored);
-		else if (strcmp(key, "change") == 0)
-			code = json_read_word(reader, ret_entry->change, sizeof ret_entry->change, &ignored);
-		else
-			code = json_read_skip(reader, &ignored);
-	} while (code == 0 && json_read_take(reader, ','));
-	return code == 0 && json_read_take(reader, '}');
-}
 
 static bool is(const struct entry *entry, const char *change)
 {
 	return strcmp(entry->change, change) == 0;
 }
 
-uint64_t posthoc_history_break(const char *history)
+int posthoc_history_break(const char *history, uint64_t *ret_step)
 {
-	struct json_read reader = {history, history, history ? history + strlen(history) : NULL};
-	struct entry entry, first = {.step = 0};
+	struct entry first = {.change = ""};
+	json_t *rows;
+	const int code = json_text_parse_optional(history, &rows);
 
-	for (char before = '['; history && json_read_take(&reader, before) && entry_read(&reader, &entry);
-	     before = ',') {
+	for (size_t i = 0; i < json_array_size(rows); i++) {
+		const json_t *row = json_array_get(rows, i);
+		const struct entry entry = {member_number(row, "step", 0), member_number(row, "updates", 0),
+					    member_string(row, "change")};
 		/* A seed of a single update stands in for values that are lost: it is no average of the steps before
 		 * it. */
 		const bool breaks = is(&entry, "continued") || is(&entry, "started") ||
@@ -56,7 +36,9 @@ uint64_t posthoc_history_break(const char *history)
 							   : !is(&entry, "schedule") && entry.step < first.step;
 
 		if (restores || first.step == 0)
-			first = breaks ? entry : (struct entry){.step = 0};
+			first = breaks ? entry : (struct entry){.change = ""};
 	}
-	return first.step;
+	json_decref(rows);
+	*ret_step = first.step;
+	return code;
 }

@@ -6,5 +6,8 @@
 
 #include <stdint.h>
 
-/* The earliest step from which the EMA did not continue with its own values. 0: there is none. history may be NULL. */
-uint64_t posthoc_history_break(const char *history);
+/*
+ * Finds the earliest step from which the EMA did not continue with its own values, or 0 if there is none. `history` may be
+ * NULL. Returns 0 or -ENOMEM.
+ */
+int posthoc_history_break(const char *history, uint64_t *ret_step);

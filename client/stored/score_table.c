@@ -1,5 +1,5 @@
 /*
- * Merges scores as JSON text, so that no name is decoded and no value is rounded. See score_table.h.
+ * Keeps one row for each step, metric and profile, in the order of steps. See score_table.h.
  */
 #include "client/stored/score_table.h"
 
@@ -7,25 +7,19 @@
 
 #include <errno.h>
 #include <inttypes.h>
-#include <math.h>
 #include <stdlib.h>
 #include <string.h>
 
 struct score_row {
 	uint64_t step;
-	struct json_slice name, profile, value;
-	/* This is the daemon's name for the scored version. If it is empty, MODEL@STEP is used. */
-	struct json_slice version;
+	const char *name, *profile;
+	json_t *value; /* a number, or null if the score is not finite */
+	/* This is the daemon's name for the scored version. If it is NULL, MODEL@STEP is used. */
+	const char *version;
 	bool is_lower_better;
 	bool is_kept;     /* The scored version is on disk. */
 	bool lacks_shard; /* Some node lacks its shard of that version. */
-	bool is_written;
 };
-
-static bool is_string(struct json_slice value)
-{
-	return value.bytes > 0 && value.text[0] == '"';
-}
 
 /* Inserts a row in the order of steps, or merges it into a row with the same step, metric and profile. */
 static int row_add(struct score_table *table, struct score_row row)
@@ -33,16 +27,16 @@ static int row_add(struct score_table *table, struct score_row row)
 	uint64_t place = table->count;
 	struct score_row *rows;
 
-	if (!is_string(row.name) || !is_string(row.profile))
+	if (!row.name || !row.profile)
 		return 0;
-	if (!isfinite(json_slice_real(row.value)))
-		row.value = json_slice_of("null");
+	if (!json_is_number(row.value))
+		row.value = json_null();
 	while (place > 0 && table->rows[place - 1].step > row.step)
 		place--;
 	for (uint64_t i = place; i-- > 0 && table->rows[i].step == row.step;) {
 		struct score_row *known = &table->rows[i];
 
-		if (json_slice_equal(known->name, row.name) && json_slice_equal(known->profile, row.profile)) {
+		if (strcmp(known->name, row.name) == 0 && strcmp(known->profile, row.profile) == 0) {
 			known->version = known->is_kept ? known->version : row.version;
 			known->is_kept |= row.is_kept;
 			known->lacks_shard |= row.lacks_shard;
@@ -58,37 +52,26 @@ static int row_add(struct score_table *table, struct score_row row)
 	return 0;
 }
 
-static bool has_step(struct json_slice steps, uint64_t step)
-{
-	struct json_slice item;
-
-	while (json_slice_next(&steps, &item))
-		if (json_slice_number(item, UINT64_MAX) == step)
-			return true;
-	return false;
-}
-
 int score_table_add_stored(struct score_table *table, const struct stored_node *node, uint64_t step_max)
 {
-	const struct json_slice scores = json_slice_of(node->head->manifest->scores);
-	const struct json_slice kept = json_slice_member(scores, "kept"),
-				versions = json_slice_member(scores, "versions");
+	const json_t *scores = node->head->manifest->scores;
+	const json_t *kept = json_object_get(scores, "kept"), *rows = json_object_get(scores, "rows");
 	const bool has_own_shard = node->head->mark.count > 1 && node->head->mark.count == node->head->mark.node_count;
 	const bool is_oldest = table->unknown_step == 0 || node->head->name.step < table->unknown_step;
-	struct json_slice rows = json_slice_member(scores, "rows"), item;
 	int code = 0;
 
 	if (has_own_shard && node->role == ROLE_CURRENT && is_oldest)
 		table->unknown_step = node->head->name.step + 1;
-	while (code == 0 && json_slice_next(&rows, &item)) {
-		const uint64_t step = json_slice_number(json_slice_item(item, 0), 0);
-		const bool is_kept = has_step(kept, step) || stored_node_scored(node, versions, step);
+	for (size_t i = 0; i < json_array_size(rows) && code == 0; i++) {
+		const json_t *item = json_array_get(rows, i);
+		const uint64_t step = (uint64_t)json_integer_value(json_array_get(item, 0));
+		const bool is_kept = array_has_number(kept, step) || stored_node_scored(node, step);
 		const struct score_row row = {
 			.step = step,
-			.name = json_slice_item(item, 1),
-			.profile = json_slice_item(item, 2),
-			.value = json_slice_item(item, 3),
-			.is_lower_better = json_slice_is(json_slice_item(item, 4), "true"),
+			.name = json_string_value(json_array_get(item, 1)),
+			.profile = json_string_value(json_array_get(item, 2)),
+			.value = json_array_get(item, 3),
+			.is_lower_better = json_is_true(json_array_get(item, 4)),
 			.is_kept = is_kept,
 			.lacks_shard = has_own_shard && !is_kept,
 		};
@@ -99,52 +82,53 @@ int score_table_add_stored(struct score_table *table, const struct stored_node *
 	return code;
 }
 
-static int reported_add(struct score_table *table, struct json_slice name, struct json_slice metric,
-			struct json_slice item, struct json_slice shard_steps)
+static int reported_add(struct score_table *table, const char *name, const json_t *metric, const json_t *item,
+			const json_t *shard_steps)
 {
-	const uint64_t step = json_slice_number(json_slice_member(item, "step"), 0);
+	const uint64_t step = member_number(item, "step", 0);
+	const char *version = json_string_value(json_object_get(item, "model"));
 	const struct score_row row = {
 		.step = step,
 		.name = name,
-		.profile = json_slice_member(item, "profile"),
-		.value = json_slice_member(item, "value"),
-		.is_lower_better = json_slice_is(json_slice_member(metric, "lower"), "true"),
-		.version = json_slice_member(item, "model"),
-		.is_kept = is_string(json_slice_member(item, "model")) || has_step(shard_steps, step),
-		.lacks_shard = shard_steps.bytes > 0 && !has_step(shard_steps, step),
+		.profile = json_string_value(json_object_get(item, "profile")),
+		.value = json_object_get(item, "value"),
+		.is_lower_better = member_is_true(metric, "lower"),
+		.version = version,
+		.is_kept = version || array_has_number(shard_steps, step),
+		.lacks_shard = shard_steps && !array_has_number(shard_steps, step),
 	};
 
 	return row_add(table, row);
 }
 
-int score_table_add_report(struct score_table *table, struct json_slice report)
+int score_table_add_report(struct score_table *table, const json_t *report)
 {
-	const struct json_slice shard_steps = json_slice_member(report, "shard_steps");
-	struct json_slice scores = json_slice_member(report, "scores"), name, metric, item;
+	const json_t *shard_steps = json_object_get(report, "shard_steps"), *metric;
+	const char *name;
 	int code = 0;
 
-	while (code == 0 && json_slice_next_member(&scores, &name, &metric)) {
-		const struct json_slice best = json_slice_member(metric, "best");
-		struct json_slice rows = json_slice_member(metric, "scores");
+	json_object_foreach(json_object_get(report, "scores"), name, metric)
+	{
+		const json_t *best = json_object_get(metric, "best"), *rows = json_object_get(metric, "scores");
 
-		while (code == 0 && json_slice_next(&rows, &item))
-			code = reported_add(table, name, metric, item, shard_steps);
+		for (size_t i = 0; i < json_array_size(rows) && code == 0; i++)
+			code = reported_add(table, name, metric, json_array_get(rows, i), shard_steps);
 		/*
 		 * Add the best score and its fallback again, because only they say whether their versions are on disk.
 		 */
 		if (code == 0)
 			code = reported_add(table, name, metric, best, shard_steps);
 		if (code == 0)
-			code = reported_add(table, name, metric, json_slice_member(best, "fallback"), shard_steps);
+			code = reported_add(table, name, metric, json_object_get(best, "fallback"), shard_steps);
 	}
 	return code;
 }
 
-/* ---- writing ----------------------------------------------------------------------------------------------------- */
+/* ---- reporting --------------------------------------------------------------------------------------------------- */
 
 static bool is_better(const struct score_row *row, const struct score_row *other, bool is_lower_better)
 {
-	const double value = json_slice_real(row->value), other_value = json_slice_real(other->value);
+	const double value = json_number_value(row->value), other_value = json_number_value(other->value);
 
 	return is_lower_better ? value < other_value : value > other_value;
 }
@@ -158,7 +142,7 @@ static const struct score_row *best_row(const struct score_table *table, const s
 	const struct score_row *best = NULL;
 
 	for (const struct score_row *row = first; row < table->rows + table->count; row++) {
-		const bool counts = json_slice_equal(row->name, first->name) && !json_slice_is(row->value, "null") &&
+		const bool counts = strcmp(row->name, first->name) == 0 && !json_is_null(row->value) &&
 				    ((row->is_kept && !row->lacks_shard) || !is_kept);
 
 		if (counts && (!best || is_better(row, best, first->is_lower_better)))
@@ -167,68 +151,61 @@ static const struct score_row *best_row(const struct score_table *table, const s
 	return best;
 }
 
-/* Writes a row as a JSON object without the closing brace, so that the caller can add members. */
-static void row_write(const struct score_row *row, FILE *text)
+static json_t *row_report(const struct score_row *row)
 {
-	fprintf(text, "{\"step\":%" PRIu64 ",\"profile\":%.*s,\"value\":%.*s", row->step, (int)row->profile.bytes,
-		row->profile.text, (int)row->value.bytes, row->value.text);
+	return json_pack("{sI ss sO}", "step", (json_int_t)row->step, "profile", row->profile, "value", row->value);
 }
 
-/* Works like row_write, and adds the name of the version. A model's name never needs JSON escapes. */
-static void version_write(const struct score_row *row, const char *model, FILE *text)
+/* Gives `value` to the object. Returns the object, or releases it and returns NULL if memory runs out. */
+static json_t *with_member(json_t *object, const char *key, json_t *value)
 {
-	row_write(row, text);
-	if (!row->is_kept || row->lacks_shard)
-		fputs(",\"model\":null", text);
-	else if (is_string(row->version))
-		fprintf(text, ",\"model\":%.*s", (int)row->version.bytes, row->version.text);
-	else
-		fprintf(text, ",\"model\":\"%s@%" PRIu64 "\"", model, row->step);
+	if (json_object_set_new(object, key, value) == 0)
+		return object;
+	json_decref(object);
+	return NULL;
 }
 
-static void best_write(const struct score_table *table, const struct score_row *first, const char *model, FILE *text)
+/* Works like row_report, and adds the name of the version. */
+static json_t *version_report(const struct score_row *row, const char *model)
+{
+	json_t *name = json_null();
+
+	if (row->is_kept && !row->lacks_shard)
+		name = row->version ? json_string(row->version) : json_sprintf("%s@%" PRIu64, model, row->step);
+	return with_member(row_report(row), "model", name);
+}
+
+static json_t *best_report(const struct score_table *table, const struct score_row *first, const char *model)
 {
 	const struct score_row *best = best_row(table, first, false), *kept = best_row(table, first, true);
 
-	if (!best) {
-		fputs("null", text);
-		return;
-	}
+	if (!best)
+		return json_null();
 	if (kept && !is_better(best, kept, first->is_lower_better))
 		best = kept;
-	version_write(best, model, text);
-	if (kept && kept != best && (table->unknown_step == 0 || kept->step < table->unknown_step)) {
-		fputs(",\"fallback\":", text);
-		version_write(kept, model, text);
-		fputc('}', text);
-	}
-	fputc('}', text);
+	if (kept && kept != best && (table->unknown_step == 0 || kept->step < table->unknown_step))
+		return with_member(version_report(best, model), "fallback", version_report(kept, model));
+	return version_report(best, model);
 }
 
-void score_table_write(struct score_table *table, const char *model, FILE *text)
+json_t *score_table_report(const struct score_table *table, const char *model)
 {
-	fputs("\"scores\":{", text);
-	for (uint64_t i = 0; i < table->count; i++) {
-		const struct score_row *first = &table->rows[i];
+	json_t *metrics = json_object();
 
-		if (first->is_written)
-			continue;
-		fprintf(text, "%s%.*s:{\"lower\":%s,\"best\":", i > 0 ? "," : "", (int)first->name.bytes,
-			first->name.text, first->is_lower_better ? "true" : "false");
-		best_write(table, first, model, text);
-		fputs(",\"scores\":[", text);
-		for (struct score_row *row = &table->rows[i]; row < table->rows + table->count; row++) {
-			if (!json_slice_equal(row->name, first->name))
-				continue;
-			if (row != first)
-				fputc(',', text);
-			row_write(row, text);
-			fputc('}', text);
-			row->is_written = true;
+	for (uint64_t i = 0; i < table->count && metrics; i++) {
+		const struct score_row *row = &table->rows[i];
+
+		if (!json_object_get(metrics, row->name))
+			metrics = with_member(metrics, row->name,
+					      json_pack("{sb so s[]}", "lower", row->is_lower_better, "best",
+							best_report(table, row, model), "scores"));
+		if (json_array_append_new(json_object_get(json_object_get(metrics, row->name), "scores"),
+					  row_report(row)) != 0) {
+			json_decref(metrics);
+			return NULL;
 		}
-		fputs("]}", text);
 	}
-	fputc('}', text);
+	return metrics;
 }
 
 void score_table_finish(struct score_table *table)

@@ -7,12 +7,9 @@
  */
 #pragma once
 
-#include "client/files/json_slice.h"
 #include "client/stored/stored_node.h"
 
-#include <stdio.h>
-
-/* A zeroed table is empty. Its rows point into the JSON texts that were added, so those must outlive it. */
+/* A zeroed table is empty. Its rows point into the JSON trees that were added, so those must outlive it. */
 struct score_table {
 	struct score_row *rows; /* owned */
 	uint64_t count, capacity;
@@ -25,9 +22,9 @@ struct score_table {
  */
 int score_table_add_stored(struct score_table *table, const struct stored_node *node, uint64_t step_max);
 /* Works like score_table_add_stored, but adds all scores of a daemon's report. */
-int score_table_add_report(struct score_table *table, struct json_slice report);
+int score_table_add_report(struct score_table *table, const json_t *report);
 
-/* Writes the member "scores" as a daemon reports it (daemon/core/report/report_scores.c). */
-void score_table_write(struct score_table *table, const char *model, FILE *text);
+/* Returns the member "scores" as a daemon reports it (daemon/core/report/report_scores.c), or NULL without memory. */
+json_t *score_table_report(const struct score_table *table, const char *model);
 
 void score_table_finish(struct score_table *table);

@@ -1,10 +1,10 @@
 /*
- * Parses the parts of a checkpoint's manifest.json that a reader needs without a daemon. It does no I/O.
+ * Holds the parts of a checkpoint's manifest.json that a reader needs without a daemon. It does no I/O.
  */
 #pragma once
 
 #include "proto/format/generation.h"
-#include "proto/util/lineage.h"
+#include "proto/format/json_member.h"
 
 struct stored_manifest {
 	struct generation_summary summary;
@@ -14,12 +14,13 @@ struct stored_manifest {
 	uint64_t refused, lost, missed_step;
 	uint64_t fingerprint;   /* This hash of the step, profiles and parameters is equal on all nodes of a DDP job. */
 	double length;          /* the first profile's EMA length in steps, or NaN if unknown */
-	char *scores, *tensors; /* owned; the JSON text of the members with these names, or "" */
+	json_t *scores;         /* owned; the member with this name, or NULL */
+	char *tensors;          /* owned; that member as text, because a tree takes ten times the memory */
 };
 
 /*
  * Parses a manifest into *ret_manifest, which the caller destroys. Returns 0, STATUS_ECORRUPT if the text is malformed
- * or its checksum is wrong, or -ENOMEM.
+ * or its checksum is wrong, STATUS_EVERSION for a later format, or -ENOMEM.
  */
 int stored_manifest_parse(const char *text, size_t text_bytes, struct stored_manifest **ret_manifest,
 			  struct reason *reason);

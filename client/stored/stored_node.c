@@ -173,7 +173,7 @@ static int mark_read(struct stored_checkpoint *checkpoint, struct reason *reason
 		code = shard_init(&shard, input_file_name(path), contents, reason);
 	if (code == 0) {
 		checkpoint->mark = shard.mark;
-		(void)shard_lineage(contents, &checkpoint->job);
+		code = shard_lineage(contents, &checkpoint->job);
 	}
 	if (code == 0 && !shard.mark.has_launch)
 		checkpoint->mark.launch = checkpoint->manifest->ballot;
@@ -275,13 +275,14 @@ bool stored_node_continues(const struct stored_node *node, const struct stored_c
 	return !lineage_abandons(&node->head->manifest->lineage, name->version, name->step);
 }
 
-struct stored_checkpoint *stored_node_scored(const struct stored_node *node, struct json_slice versions, uint64_t step)
+struct stored_checkpoint *stored_node_scored(const struct stored_node *node, uint64_t step)
 {
+	const json_t *scores = node->head ? node->head->manifest->scores : NULL;
 	char key[24];
 	uint64_t version;
 
 	(void)snprintf(key, sizeof(key), "%" PRIu64, step);
-	version = json_slice_number(json_slice_member(versions, key), 0);
+	version = member_number(json_object_get(scores, "versions"), key, 0);
 	for (uint64_t i = 0; version != 0 && i < node->checkpoints.count; i++) {
 		struct stored_checkpoint *checkpoint = &node->checkpoints.items[i];
 

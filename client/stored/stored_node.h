@@ -82,8 +82,5 @@ void stored_node_finish(struct stored_node *node);
  */
 bool stored_node_continues(const struct stored_node *node, const struct stored_checkpoint *checkpoint);
 
-/*
- * Returns the node's checkpoint of a step if it has the very version that was scored, or else NULL. `versions` is that
- * member of the scores in the node's newest manifest.
- */
-struct stored_checkpoint *stored_node_scored(const struct stored_node *node, struct json_slice versions, uint64_t step);
+/* Returns the node's checkpoint of a step if it has the very version that was scored, or else NULL. */
+struct stored_checkpoint *stored_node_scored(const struct stored_node *node, uint64_t step);

@@ -4,78 +4,86 @@
 #include "client/stored/stored_run.h"
 
 #include "client/files/input_file.h"
-#include "client/files/text_stream.h"
 #include "client/stored/score_table.h"
+#include "proto/format/json_text.h"
 
-#include <inttypes.h>
+#include <errno.h>
 #include <math.h>
 #include <stdlib.h>
 
-static void members_write(const struct stored_run *run, FILE *text)
+static json_t *profile_rows(const struct stored_manifest *manifest)
 {
-	const struct stored_manifest *manifest = run->nodes->head->manifest;
-	const struct generation_summary *summary = &manifest->summary;
+	json_t *rows = json_array();
+	int code = 0;
 
-	/* The names of models and profiles need no escapes. */
-	fprintf(text, "{\"model\":\"%s\",\"step\":%" PRIu64 ",\"updates\":%" PRIu64 ",\"closed\":%s,", run->model,
-		summary->name.step, summary->updates, manifest->is_closed ? "true" : "false");
-	fprintf(text, "\"refused\":%" PRIu64 ",\"lost\":%" PRIu64 ",", manifest->refused, manifest->lost);
-	if (manifest->missed_step > 0)
-		fprintf(text, "\"missed_step\":%" PRIu64 ",", manifest->missed_step);
-	else
-		fputs("\"missed_step\":null,", text);
-	fputs("\"profiles\":[", text);
-	for (uint32_t i = 0; i < summary->file_count; i++) {
-		fprintf(text, "%s{\"name\":\"%s\"", i > 0 ? "," : "", summary->files[i].profile);
-		if (i == 0 && isfinite(manifest->length))
-			fprintf(text, ",\"length\":%.0f", manifest->length);
-		fputc('}', text);
-	}
-	fputs("],", text);
+	for (uint32_t i = 0; i < manifest->summary.file_count; i++)
+		code |= json_array_append_new(rows, json_pack("{ss}", "name", manifest->summary.files[i].profile));
+	if (isfinite(manifest->length))
+		code |= json_object_set_new(json_array_get(rows, 0), "length",
+					    manifest->length < 0x1p63 ? json_integer((json_int_t)manifest->length)
+								      : json_real(manifest->length));
+	if (code == 0)
+		return rows;
+	json_decref(rows);
+	return NULL;
 }
 
-/* Writes a row for each tensor of the model that a profile's file lacks. */
-static void dropped_write(const struct stored_checkpoint *checkpoint, uint32_t profile, const char **comma, FILE *text)
+/* Adds a row for each of the model's tensors that a profile's file lacks. */
+static int dropped_add(json_t *rows, const struct stored_checkpoint *checkpoint, const json_t *tensors, uint32_t index)
 {
-	struct json_slice rows = json_slice_of(checkpoint->manifest->tensors), row;
-	char *path = stored_checkpoint_file(checkpoint, profile);
+	const char *profile = checkpoint->manifest->summary.files[index].profile;
+	char *path = stored_checkpoint_file(checkpoint, index);
 	struct safetensors *contents;
 	struct input_file file;
 	struct reason ignored; /* The error is reported later, when the file's tensors are read. */
+	int code = 0;
 
 	if (!path)
-		return;
+		return -ENOMEM;
 	(void)input_file_begin_reading(path, &file, &contents, &ignored);
-	while (contents && json_slice_next(&rows, &row)) {
-		const struct json_slice quoted = json_slice_item(row, 0);
-		char name[TENSOR_NAME_BYTES_MAX + 1];
+	for (size_t i = 0; contents && i < json_array_size(tensors); i++) {
+		const char *name = json_string_value(json_array_get(json_array_get(tensors, i), 0));
 
-		if (!json_slice_string(quoted, name, sizeof(name)) || safetensors_find(contents, name))
-			continue;
-		fprintf(text, "%s{\"name\":%.*s,\"entries\":{\"%s\":\"drop\"}}", *comma, (int)quoted.bytes, quoted.text,
-			checkpoint->manifest->summary.files[profile].profile);
-		*comma = ",";
+		if (name && !safetensors_find(contents, name))
+			code |= json_array_append_new(rows, json_pack("{ss s{ss}}", "name", name, "entries", profile, "drop"));
 	}
 	input_file_close(&file);
 	safetensors_destroy(contents);
 	free(path);
+	return code;
 }
 
 /* Lists only the tensors that a profile drops, because readers use this member only to warn about those. */
-static void tensors_write(const struct stored_checkpoint *checkpoint, FILE *text)
+static json_t *dropped_rows(const struct stored_checkpoint *checkpoint)
 {
-	const char *comma = "";
+	json_t *rows = json_array(), *tensors;
+	int code = json_text_parse_optional(checkpoint->manifest->tensors, &tensors);
 
-	fputs("\"tensors\":[", text);
-	for (uint32_t i = 0; i < checkpoint->manifest->summary.file_count; i++)
-		dropped_write(checkpoint, i, &comma, text);
-	fputs("],", text);
+	for (uint32_t i = 0; i < checkpoint->manifest->summary.file_count && code == 0; i++)
+		code = dropped_add(rows, checkpoint, tensors, i);
+	json_decref(tensors);
+	if (code == 0)
+		return rows;
+	json_decref(rows);
+	return NULL;
+}
+
+static json_t *report_of(const struct stored_run *run, const struct score_table *table)
+{
+	const struct stored_manifest *manifest = run->nodes->head->manifest;
+	json_t *missed_step = manifest->missed_step > 0 ? json_integer((json_int_t)manifest->missed_step) : json_null();
+
+	return json_pack("{ss sI sI sb sI sI so so so so}", "model", run->model, "step",
+			 (json_int_t)manifest->summary.name.step, "updates", (json_int_t)manifest->summary.updates,
+			 "closed", manifest->is_closed, "refused", (json_int_t)manifest->refused, "lost",
+			 (json_int_t)manifest->lost, "missed_step", missed_step, "profiles", profile_rows(manifest),
+			 "tensors", dropped_rows(run->nodes->head), "scores", score_table_report(table, run->model));
 }
 
 static int report_make(const struct stored_run *run, char **ret_json)
 {
 	struct score_table table = {.rows = NULL};
-	struct text_stream json;
+	json_t *report;
 	int code = 0;
 
 	for (const struct stored_node *node = run->nodes; node < run->nodes + run->node_count && code == 0; node++) {
@@ -84,17 +92,11 @@ static int report_make(const struct stored_run *run, char **ret_json)
 		if (stored_run_steps(run, node, &step_max))
 			code = score_table_add_stored(&table, node, step_max);
 	}
-	if (code == 0)
-		code = text_stream_open(&json);
-	if (code == 0) {
-		members_write(run, json.file);
-		tensors_write(run->nodes->head, json.file);
-		score_table_write(&table, run->model, json.file);
-		fputc('}', json.file);
-		code = text_stream_close(&json, ret_json);
-	}
+	report = code ? NULL : report_of(run, &table);
+	*ret_json = json_text(report);
+	json_decref(report);
 	score_table_finish(&table);
-	return code;
+	return *ret_json ? 0 : -ENOMEM;
 }
 
 int stored_report(const char *directory, const char *model, char **ret_json, struct reason *reason)

@@ -7,7 +7,6 @@
 #include "client/stored/stored_run.h"
 
 #include "client/files/input_file.h"
-#include "client/files/json_slice.h"
 #include "proto/format/image.h"
 #include "proto/util/array.h"
 #include "proto/util/name.h"
@@ -118,13 +117,11 @@ static bool has_profile(const struct stored_manifest *manifest, const char *prof
  * Returns whether a resume has abandoned a snapshot's step. A node that missed that resume still has such files. A
  * snapshot after the newest checkpoint is accepted, because its launch may not have written a checkpoint yet.
  */
-static bool is_abandoned(const struct stored_run *run, const struct safetensors *contents, uint64_t step)
+static bool is_abandoned(const struct stored_run *run, const struct lineage *job, uint64_t step)
 {
 	const struct stored_checkpoint *head = run->nodes->head;
-	struct lineage job;
 
-	return head && step <= head->name.step && shard_lineage(contents, &job) &&
-	       lineage_shared(&job, &head->job, step) < step;
+	return head && step <= head->name.step && job->count > 0 && lineage_shared(job, &head->job, step) < step;
 }
 
 /*
@@ -156,14 +153,16 @@ static int group_add(struct group *group, const struct stored_run *run, const st
 	struct reason damage = {""};
 	struct safetensors *contents;
 	struct input_file file;
+	struct lineage job;
 	int code = input_file_begin_reading(snapshot->path, &file, &contents, &damage);
 
 	if (code == 0)
 		code = shard_init(shard, input_file_name(snapshot->path), contents, &damage);
+	if (code == 0)
+		code = shard_lineage(contents, &job);
 	if (code == 0) {
-		const uint64_t step =
-			json_slice_number(json_slice_of(safetensors_metadata_get(contents, "emad.step")), 0);
-		const bool is_kept = !is_abandoned(run, contents, step);
+		const uint64_t step = safetensors_metadata_number(contents, "emad.step");
+		const bool is_kept = !is_abandoned(run, &job, step);
 
 		shard->contents = NULL;
 		if (is_kept)

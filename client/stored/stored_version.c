@@ -4,7 +4,6 @@
 #include "client/stored/stored_run.h"
 
 #include "client/files/input_file.h"
-#include "client/files/json_slice.h"
 #include "proto/util/array.h"
 
 #include <errno.h>
@@ -249,19 +248,15 @@ static void run_warn(const struct stored_run *run, struct warnings *warnings)
 static bool node_keeps(const struct stored_run *run, const struct stored_node *node, uint64_t step,
 		       uint64_t *ret_writer)
 {
-	const struct json_slice scores = json_slice_of(node->head ? node->head->manifest->scores : NULL);
-	struct json_slice kept = json_slice_member(scores, "kept"), item;
+	const json_t *scores = node->head ? node->head->manifest->scores : NULL;
 	char text[24];
 	uint64_t step_max;
 
 	if (!stored_run_steps(run, node, &step_max) || step > step_max)
 		return false;
 	(void)snprintf(text, sizeof(text), "%" PRIu64, step);
-	*ret_writer = json_slice_number(json_slice_member(json_slice_member(scores, "writers"), text), 0);
-	while (json_slice_next(&kept, &item))
-		if (json_slice_is(item, text))
-			return true;
-	return false;
+	*ret_writer = member_number(json_object_get(scores, "writers"), text, 0);
+	return array_has_number(json_object_get(scores, "kept"), step);
 }
 
 static bool run_keeps(const struct stored_run *run, uint64_t step)
@@ -308,8 +303,7 @@ static int kept_list(const struct stored_run *run, const struct stored_node *nod
 static int scored_checkpoint_add(struct search *search, const struct stored_node *node, uint64_t step,
 				 struct reason *reason)
 {
-	const struct json_slice scores = json_slice_of(node->head ? node->head->manifest->scores : NULL);
-	struct stored_checkpoint *checkpoint = stored_node_scored(node, json_slice_member(scores, "versions"), step);
+	struct stored_checkpoint *checkpoint = stored_node_scored(node, step);
 
 	return checkpoint ? candidate_add(search, (struct candidate){.node = node}, checkpoint, reason) : 0;
 }
@@ -409,7 +403,7 @@ int stored_version_find(const char *directory, const struct stored_request *requ
 			struct warnings *warnings, struct reason *reason)
 {
 	const char *at = strrchr(request->model, '@');
-	const uint64_t step = json_slice_number(json_slice_of(at ? at + 1 : NULL), NO_STEP);
+	const uint64_t step = at && at[1] ? strtoull(at + 1, NULL, 10) : NO_STEP;
 	const struct stored_request kept = {.profile = request->profile, .step = &step};
 	char name[MODEL_NAME_BYTES_MAX + 1];
 	struct stored_run run;
@@ -417,7 +411,7 @@ int stored_version_find(const char *directory, const struct stored_request *requ
 	int code = 0;
 
 	/* Try the name as MODEL@STEP first. If there is no such version, it may be a run's own name. */
-	if (step != NO_STEP && at[1 + strspn(at + 1, "0123456789")] == '\0') {
+	if (step != NO_STEP && at[1 + strspn(at + 1, "0123456789")] == '\0' && (at[1] != '0' || !at[2])) {
 		(void)snprintf(name, sizeof(name), "%.*s", (int)(at - request->model), request->model);
 		is_kept =
 			stored_run_open(&run, directory, name, NULL) == 0 && names_version(&run, request->model, step);

@@ -4,8 +4,8 @@
 #include "client/view/node_archive.h"
 
 #include "client/connection/nodes.h"
-#include "client/files/json_slice.h"
 #include "client/join/shard.h"
+#include "client/runs/run_report.h"
 #include "client/view/remote_view.h"
 
 #include <stdio.h>
@@ -64,17 +64,19 @@ static int version_read(const struct lookup *lookup, struct emad_client *node, c
 static int name_find(struct emad_client *node, uint32_t index, void *context, struct reason *reason)
 {
 	const struct lookup *lookup = context;
-	struct node_name *found = &lookup->names[index], run, name;
-	struct json_slice rows, row;
+	struct node_name *found = &lookup->names[index], name;
 	struct version version;
-	char *json = NULL;
-	const int code = emad_runs_json(node, lookup->model.text, -1, &json);
+	json_t *history, *row;
+	size_t i;
+	const int code = run_report_request(emad_runs_json, node, lookup->model.text, -1, &history);
 
 	if (code && code != STATUS_ENOMODEL)
 		return reason_set(reason, code, "%s", emad_error());
-	for (rows = json_slice_member(json_slice_of(json), "archived"); json_slice_next(&rows, &row);) {
-		if (!json_slice_string(json_slice_member(row, "model"), run.text, sizeof(run.text)) ||
-		    snprintf(name.text, sizeof(name.text), "%s%s", run.text, lookup->suffix) >= (int)sizeof(name.text))
+	json_array_foreach(json_object_get(history, "archived"), i, row)
+	{
+		const char *run = member_string(row, "model");
+
+		if (snprintf(name.text, sizeof(name.text), "%s%s", run, lookup->suffix) >= (int)sizeof(name.text))
 			continue;
 		if (version_read(lookup, node, name.text, &version, NULL) != 0 ||
 		    !shard_marks_match(&lookup->first.mark, &version.mark))
@@ -84,7 +86,7 @@ static int name_find(struct emad_client *node, uint32_t index, void *context, st
 		if (version.step == lookup->first.step)
 			break;
 	}
-	emad_free(json);
+	json_decref(history);
 	return 0;
 }
 

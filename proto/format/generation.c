@@ -1,5 +1,5 @@
 /*
- * Makes and reads names of checkpoints, and the end of a manifest. See generation.h.
+ * Makes and reads names of checkpoints, ends a manifest, and parses it. See generation.h.
  */
 #include "proto/format/generation.h"
 
@@ -8,7 +8,8 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "proto/format/json_read.h"
+#include "proto/format/json_member.h"
+#include "proto/format/json_text.h"
 #include "proto/util/name.h"
 #include "proto/wire/layout.h"
 
@@ -133,139 +134,110 @@ bool generation_text_check(const char *text, size_t text_bytes)
 	return memcmp(text + text_bytes - CHECKSUM_END_BYTES, end, CHECKSUM_END_BYTES) == 0;
 }
 
-/* ---- the summary ------------------------------------------------------------------------------------------------- */
+/* ---- parsing ----------------------------------------------------------------------------------------------------- */
 
-static int corrupt(struct reason *reason, const char *what)
+int generation_corrupt(struct reason *reason, const char *member)
 {
-	return reason_set(reason, STATUS_ECORRUPT, "its manifest.json is damaged: it has no valid %s", what);
+	return reason_set(reason, STATUS_ECORRUPT, "its manifest.json is damaged: '%s' is missing or not valid", member);
 }
 
-static int checksum_read(struct json_read *reader, uint64_t *ret_checksum, struct reason *reason)
+int generation_root_parse(const char *text, size_t text_bytes, json_t **ret_root, struct reason *reason)
 {
-	char text[17], *end;
-	int code = json_read_string(reader, text, sizeof text, reason);
+	json_t *root = NULL;
+	int code = json_text_parse(text, text_bytes, &root, NULL);
 
+	if (code == STATUS_EARGUMENT || (!code && !json_is_object(root)))
+		code = generation_corrupt(reason, "{");
+	else if (!code && member_number(root, "format", 0) != GENERATION_FORMAT)
+		code = reason_set(reason, STATUS_EVERSION,
+		                  "its format is %" PRIu64 ", but this emad reads format %d: use the emad version that "
+		                  "wrote it",
+		                  member_number(root, "format", 0), GENERATION_FORMAT);
 	if (code)
-		return code;
-	*ret_checksum = strtoull(text, &end, 16);
-	return strlen(text) == 16 && !*end ? 0 : corrupt(reason, "xxh3");
-}
-
-/* {"profile":"ema","bytes":8421376,"xxh3":"..."} */
-static int file_read(struct json_read *reader, struct generation_summary *summary, struct reason *reason)
-{
-	uint32_t index = summary->file_count;
-	char key[16], *profile;
-	int code;
-
-	if (index == PROFILE_COUNT_MAX)
-		return corrupt(reason, "files");
-	profile = summary->files[index].profile;
-	code = json_read_expect(reader, '{', reason);
-	do {
-		if (!code)
-			code = json_read_string(reader, key, sizeof key, reason);
-		if (!code)
-			code = json_read_expect(reader, ':', reason);
-		if (code)
-			return code;
-		if (strcmp(key, "profile") == 0)
-			code = json_read_string(reader, profile, PROFILE_NAME_BYTES_MAX + 1, reason);
-		else if (strcmp(key, "bytes") == 0)
-			code = json_read_number(reader, &summary->files[index].bytes, reason);
-		else if (strcmp(key, "xxh3") == 0)
-			code = checksum_read(reader, &summary->files[index].checksum, reason);
-		else
-			code = json_read_skip(reader, reason);
-	} while (!code && json_read_take(reader, ','));
-	if (!code)
-		code = json_read_expect(reader, '}', reason);
-	if (!code && profile_name_check(profile, strlen(profile), NULL) != 0)
-		code = corrupt(reason, "profile");
-	summary->file_count++;
+		json_decref(root);
+	else
+		*ret_root = root;
 	return code;
 }
 
-static int files_read(struct json_read *reader, struct generation_summary *summary, struct reason *reason)
+static int files_get(const json_t *rows, struct generation_summary *summary, struct reason *reason)
 {
-	int code = json_read_expect(reader, '[', reason);
+	if (json_array_size(rows) < 1 || json_array_size(rows) > PROFILE_COUNT_MAX)
+		return generation_corrupt(reason, "files");
+	summary->file_count = (uint32_t)json_array_size(rows);
+	for (uint32_t i = 0; i < summary->file_count; i++) {
+		const json_t *row = json_array_get(rows, i);
+		const char *profile = member_string(row, "profile"), *checksum = member_string(row, "xxh3");
+		char *end;
 
-	if (code || json_read_take(reader, ']'))
-		return code;
-	do
-		code = file_read(reader, summary, reason);
-	while (!code && json_read_take(reader, ','));
-	return code ? code : json_read_expect(reader, ']', reason);
+		summary->files[i].bytes = member_number(row, "bytes", UINT64_MAX);
+		summary->files[i].checksum = strtoull(checksum, &end, 16);
+		if (strlen(checksum) != 16 || *end)
+			return generation_corrupt(reason, "xxh3");
+		if (summary->files[i].bytes > INT64_MAX)
+			return generation_corrupt(reason, "bytes");
+		if (profile_name_check(profile, strlen(profile), NULL) != 0)
+			return generation_corrupt(reason, "profile");
+		strcpy(summary->files[i].profile, profile);
+	}
+	return 0;
 }
 
-enum { SEEN_MODEL = 1, SEEN_VERSION = 2, SEEN_STEP = 4, SEEN_UPDATES = 8, SEEN_TIME = 16, SEEN_FILES = 32, SEEN_ALL = 63 };
-
-static int member_read(struct json_read *reader, const char *key, struct generation_summary *summary, unsigned *seen,
-                       struct reason *reason)
+static int summary_get(const json_t *root, struct generation_summary *summary, struct reason *reason)
 {
-	const struct {
-		const char *key;
-		unsigned bit;
-		uint64_t *number;
-	} numbers[] = {
-		{ "version", SEEN_VERSION, &summary->name.version },
-		{ "step", SEEN_STEP, &summary->name.step },
-		{ "updates", SEEN_UPDATES, &summary->updates },
-		{ "published_us", SEEN_TIME, &summary->published_us },
-		{ "average_id", 0, &summary->average_id },
+	static const char *const required[] = {"version", "step", "updates", "published_us"};
+	const char *model = member_string(root, "model");
+
+	for (size_t i = 0; i < sizeof required / sizeof *required; i++)
+		if (!json_is_integer(json_object_get(root, required[i])))
+			return generation_corrupt(reason, required[i]);
+	if (model_name_check(model, strlen(model), NULL) != 0)
+		return generation_corrupt(reason, "model");
+	*summary = (struct generation_summary){
+		.name = {.step = member_number(root, "step", 0), .version = member_number(root, "version", 0)},
+		.updates = member_number(root, "updates", 0),
+		.published_us = member_number(root, "published_us", 0),
+		.average_id = member_number(root, "average_id", 0),
 	};
-	bool negative;
-	int code;
-
-	for (size_t i = 0; i < sizeof numbers / sizeof numbers[0]; i++) {
-		if (strcmp(key, numbers[i].key) != 0)
-			continue;
-		*seen |= numbers[i].bit;
-		/* JSON's integers are signed, and these are the same 64 bits. */
-		negative = json_read_take(reader, '-');
-		code = json_read_number(reader, numbers[i].number, reason);
-		if (!code && negative)
-			*numbers[i].number = -*numbers[i].number;
-		return code;
-	}
-	if (strcmp(key, "model") == 0) {
-		*seen |= SEEN_MODEL;
-		return json_read_string(reader, summary->model, sizeof summary->model, reason);
-	}
-	if (strcmp(key, "files") == 0 && !(*seen & SEEN_FILES)) {
-		*seen |= SEEN_FILES;
-		return files_read(reader, summary, reason);
-	}
-	return json_read_skip(reader, reason);
+	strcpy(summary->model, model);
+	return files_get(json_object_get(root, "files"), summary, reason);
 }
 
-int generation_summary_read(const char *text, size_t text_bytes, struct generation_summary *ret_summary,
-                            struct reason *reason)
+int generation_parse(const char *text, size_t text_bytes, struct generation_summary *ret_summary, json_t **ret_root,
+                     struct reason *reason)
 {
-	struct json_read reader = { text, text, text + text_bytes };
-	struct generation_summary summary = { .file_count = 0 };
-	unsigned seen = 0;
-	char key[64];
+	struct generation_summary summary;
+	json_t *root = NULL;
 	int code;
 
 	if (!generation_text_check(text, text_bytes))
 		return reason_set(reason, STATUS_ECORRUPT,
-		                  "its manifest.json is truncated or damaged: its checksum does not match");
-	code = json_read_expect(&reader, '{', reason);
-	do {
-		if (!code)
-			code = json_read_string(&reader, key, sizeof key, reason);
-		if (!code)
-			code = json_read_expect(&reader, ':', reason);
-		if (!code)
-			code = member_read(&reader, key, &summary, &seen, reason);
-	} while (!code && json_read_take(&reader, ','));
+		                  "its manifest.json is truncated or damaged: the checksum of its %zu bytes does not "
+		                  "match",
+		                  text_bytes);
+	code = generation_root_parse(text, text_bytes, &root, reason);
 	if (!code)
-		code = json_read_expect(&reader, '}', reason);
-	if (code)
-		return code;
-	if (seen != SEEN_ALL || summary.file_count == 0 || model_name_check(summary.model, strlen(summary.model), NULL) != 0)
-		return corrupt(reason, seen & SEEN_FILES ? "model, version, step, updates or published_us" : "files");
-	*ret_summary = summary;
-	return 0;
+		code = summary_get(root, &summary, reason);
+	if (!code)
+		*ret_summary = summary;
+	if (!code && ret_root)
+		*ret_root = root;
+	else
+		json_decref(root);
+	return code;
+}
+
+bool generation_lineage_get(const json_t *rows, struct lineage *lineage)
+{
+	if (!json_is_array(rows) || json_array_size(rows) > BRANCH_COUNT_MAX)
+		return false;
+	for (lineage->count = 0; lineage->count < json_array_size(rows); lineage->count++) {
+		json_int_t id, first_step, last_step, end_version;
+
+		if (json_unpack(json_array_get(rows, lineage->count), "[IIII]", &id, &first_step, &last_step, &end_version))
+			return false;
+		lineage->branches[lineage->count] =
+			(struct branch){(uint64_t)id, (uint64_t)first_step, (uint64_t)last_step, (uint64_t)end_version};
+	}
+	return lineage_is_valid(lineage);
 }

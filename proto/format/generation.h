@@ -20,10 +20,14 @@
 #include <stddef.h>
 #include <stdint.h>
 
+#include "proto/util/lineage.h"
 #include "proto/wire/limits.h"
 #include "proto/wire/status.h"
 
+struct json_t;
+
 enum {
+	GENERATION_FORMAT = 1,
 	GENERATION_NAME_BYTES = 20 + 1 + 20 + 1,
 	GENERATION_DIRECTORY_BYTES = MODEL_NAME_BYTES_MAX + 1,
 	STORED_NAME_BYTES = GENERATION_DIRECTORY_BYTES + 40, /* with the suffix of one that is archived */
@@ -83,9 +87,22 @@ struct generation_summary {
 	} files[PROFILE_COUNT_MAX];
 };
 
-/* From a whole manifest. STATUS_ECORRUPT with a sentence, also where the checksum at its end is wrong. */
-int generation_summary_read(const char *text, size_t text_bytes, struct generation_summary *ret_summary,
-                            struct reason *reason);
+/*
+ * Parses a whole manifest, for the daemon and for readers alike. ret_root may be NULL; otherwise the caller takes further
+ * members from that tree, and releases it. STATUS_ECORRUPT with a sentence, also if the checksum at the end is wrong;
+ * STATUS_EVERSION for a later format; -ENOMEM.
+ */
+int generation_parse(const char *text, size_t text_bytes, struct generation_summary *ret_summary,
+                     struct json_t **ret_root, struct reason *reason);
+
+/* Works like generation_parse, for a manifest without "files" and "checksum". */
+int generation_root_parse(const char *text, size_t text_bytes, struct json_t **ret_root, struct reason *reason);
+
+/* Reads the member "branches". Returns whether it is a valid lineage. */
+bool generation_lineage_get(const struct json_t *rows, struct lineage *lineage);
+
+/* Says that a member of a manifest is missing or wrong, and returns STATUS_ECORRUPT. */
+int generation_corrupt(struct reason *reason, const char *member);
 
 /* Whether a text is as generation_text_end left it. */
 bool generation_text_check(const char *text, size_t text_bytes);

@@ -87,3 +87,6 @@ const struct safetensors_entry *safetensors_find(const struct safetensors *safet
 
 /* The value that the metadata have for a key. NULL: they do not have it. */
 const char *safetensors_metadata_get(const struct safetensors *safetensors, const char *key);
+
+/* The same for a whole number, such as "emad.step". 0: they do not have it. */
+uint64_t safetensors_metadata_number(const struct safetensors *safetensors, const char *key);

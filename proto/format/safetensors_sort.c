@@ -216,3 +216,10 @@ const char *safetensors_metadata_get(const struct safetensors *safetensors, cons
 	found = bsearch(&wanted, safetensors->metadata, safetensors->metadata_count, sizeof(wanted), metadata_compare);
 	return found ? found->value : NULL;
 }
+
+uint64_t safetensors_metadata_number(const struct safetensors *safetensors, const char *key)
+{
+	const char *text = safetensors_metadata_get(safetensors, key);
+
+	return text ? strtoull(text, NULL, 10) : 0;
+}

@@ -3,7 +3,8 @@
  */
 #include "proto/format/safetensors_tied.h"
 
-#include "proto/format/json_read.h"
+#include "proto/format/json_member.h"
+#include "proto/format/json_text.h"
 #include "proto/format/safetensors_sort.h"
 #include "proto/util/array.h"
 #include "proto/util/name.h"
@@ -18,24 +19,6 @@ struct names {
 	uint64_t capacity;
 	struct safetensors_entry *entries; /* owned, as are their names */
 };
-
-/* Steps into an object that is a member of the one that comes next. Whether there is one. */
-static bool member_enter(struct json_read *reader, const char *member)
-{
-	char word[16];
-
-	if (!json_read_take(reader, '{'))
-		return false;
-	do {
-		if (json_read_word(reader, word, sizeof(word), NULL) != 0 || json_read_expect(reader, ':', NULL) != 0)
-			return false;
-		if (strcmp(word, member) == 0)
-			return json_read_take(reader, '{');
-		if (json_read_skip(reader, NULL) != 0)
-			return false;
-	} while (json_read_take(reader, ','));
-	return false;
-}
 
 static int name_add(struct names *names, const char *name, const struct safetensors_entry *tensor)
 {
@@ -85,23 +68,24 @@ static int module_tie(const struct safetensors *safetensors, const char *module,
 	return code;
 }
 
-static int names_read(struct json_read *reader, const struct safetensors *safetensors, struct names *names)
+static int names_read(json_t *tied, const struct safetensors *safetensors, struct names *names)
 {
-	char name[TENSOR_NAME_BYTES_MAX + 1], known[TENSOR_NAME_BYTES_MAX + 1];
+	const char *name;
+	json_t *value;
 	int code = 0;
 
-	do {
+	json_object_foreach(tied, name, value) {
+		const char *known = json_string_value(value);
 		const struct safetensors_entry *tensor;
 
-		if (json_read_string(reader, name, sizeof(name), NULL) != 0 || json_read_expect(reader, ':', NULL) != 0 ||
-		    json_read_string(reader, known, sizeof(known), NULL) != 0)
+		if (code || !known)
 			break;
 		tensor = safetensors_find(safetensors, known);
 		if (tensor)
 			code = tie(safetensors, name, tensor, names);
 		else if (is_module(name) && is_module(known))
 			code = module_tie(safetensors, name, known, names);
-	} while (code == 0 && json_read_take(reader, ','));
+	}
 	return code;
 }
 
@@ -128,16 +112,16 @@ bool safetensors_has_tied(const struct safetensors *safetensors)
 
 int safetensors_tie(struct safetensors *safetensors)
 {
-	const char *attributes = safetensors_metadata_get(safetensors, "emad.attributes");
 	struct names names = {0};
-	struct json_read reader;
-	int code = 0;
+	json_t *attributes;
+	int code;
 
 	if (!safetensors_has_tied(safetensors))
 		return 0;
-	reader = (struct json_read){.begin = attributes, .at = attributes, .end = attributes + strlen(attributes)};
-	if (member_enter(&reader, "emad.tied"))
-		code = names_read(&reader, safetensors, &names);
+	code = json_text_parse_optional(safetensors_metadata_get(safetensors, "emad.attributes"), &attributes);
+	if (code == 0)
+		code = names_read(json_object_get(attributes, "emad.tied"), safetensors, &names);
+	json_decref(attributes);
 	if (code == 0 && names.count > 0)
 		code = names_take(safetensors, &names);
 	for (uint32_t i = 0; i < names.count; i++)

@@ -4,12 +4,16 @@
  */
 #pragma once
 
+#include <locale.h>
 #include <stdbool.h>
 
 enum {
 	NUMBER_BYTES_MAX = 40,       /* of a number as it is printed: at most "-1.2345678901234567e-308" and its NUL */
 	NUMBER_TEXT_BYTES_MAX = 256, /* of a text that is read as one */
 };
+
+/* The locale C, for strtod_l and the like. It is never freed. */
+locale_t number_locale(void);
 
 /* In any locale. */
 static inline bool number_is_digit(char c)

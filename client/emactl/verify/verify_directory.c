@@ -124,15 +124,6 @@ static void finding_take(struct walk *walk, const struct finding *at)
 		finding_print(walk, at);
 }
 
-/* A number in the metadata of a file; 0: there is none. */
-static uint64_t metadata_number(const struct safetensors *contents, const char *key)
-{
-	for (uint32_t i = 0; i < contents->metadata_count; i++)
-		if (strcmp(contents->metadata[i].key, key) == 0)
-			return strtoull(contents->metadata[i].value, NULL, 10);
-	return 0;
-}
-
 static const char *metadata_text(const struct safetensors *contents, const char *key)
 {
 	for (uint32_t i = 0; i < contents->metadata_count; i++)
@@ -176,7 +167,7 @@ static int manifest_read(const char *directory, struct generation_summary *ret_s
 	if (!code && ferror(file))
 		code = reason_set(reason, -EIO, "manifest.json cannot be read");
 	if (!code)
-		code = generation_summary_read(text, bytes, ret_summary, reason);
+		code = generation_parse(text, bytes, ret_summary, NULL, reason);
 	*ret_bytes = bytes;
 	free(text);
 	if (file)
@@ -350,8 +341,8 @@ static void average_walk(struct walk *walk, const char *path, const char *name, 
 	if (file.contents) {
 		at.has_facts = true;
 		snprintf(at.model, sizeof(at.model), "%s", metadata_text(file.contents, "emad.model"));
-		at.name.step = metadata_number(file.contents, "emad.step");
-		at.name.version = metadata_number(file.contents, "emad.version");
+		at.name.step = safetensors_metadata_number(file.contents, "emad.step");
+		at.name.version = safetensors_metadata_number(file.contents, "emad.version");
 	}
 	verification_finish(&file);
 	if (at.code == -ENOENT)

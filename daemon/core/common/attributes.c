@@ -8,7 +8,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "daemon/core/common/json_text.h"
+#include "proto/format/json_text.h"
 #include "proto/wire/limits.h"
 
 static int object_parse(const char *what, size_t bytes_max, const char *text, size_t bytes, char **ret_json,

@@ -7,7 +7,7 @@
 #include <jansson.h>
 #include <string.h>
 
-#include "daemon/core/common/json_text.h"
+#include "proto/format/json_text.h"
 
 enum { COLUMNS = 100, ORIGIN_BYTES_MAX = CONFIG_PATH_BYTES_MAX + 32 };
 

@@ -1,15 +1,14 @@
 /*
- * Reads the JSON that generation_text.c writes, with jansson, and believes nothing of it. See generation_text.h.
+ * Takes the daemon's members from a parsed manifest, and checks each of them. See generation_text.h.
  */
 #include "daemon/core/model/generation_text.h"
 
 #include <errno.h>
-#include <inttypes.h>
 #include <jansson.h>
 #include <stdlib.h>
 #include <string.h>
 
-#include "daemon/core/common/json_text.h"
+#include "proto/format/json_text.h"
 #include "daemon/core/model/generation_members.h"
 #include "daemon/core/model/scores_text.h"
 #include "daemon/core/model/update/seen.h"
@@ -96,22 +95,6 @@ static void profile_members_get(struct source *source, struct generation_profile
 	PROFILE_MEMBERS(MEMBER_GET)
 }
 
-static uint64_t checksum_get(struct source *source, const char *name)
-{
-	const char *text = string_get(source, name);
-	char *end;
-	uint64_t value = strtoull(text, &end, 16);
-
-	if ((strlen(text) != 16 || *end) && !source->wrong)
-		source->wrong = name;
-	return value;
-}
-
-static int corrupt(struct reason *reason, const char *what)
-{
-	return reason_set(reason, STATUS_ECORRUPT, "its manifest.json is damaged: '%s' is missing or not valid", what);
-}
-
 static int copy_get(struct source *source, const char *name, char **ret_text)
 {
 	*ret_text = NULL;
@@ -121,24 +104,16 @@ static int copy_get(struct source *source, const char *name, char **ret_text)
 	return *ret_text ? 0 : -ENOMEM;
 }
 
-/* Parses JSON. Wrong text is STATUS_ECORRUPT, without a sentence: the daemon gives an average up for that, not for -ENOMEM. */
-static int json_parse(const char *text, size_t bytes, json_t **ret_root)
-{
-	int code = json_text_parse(text, bytes, ret_root, NULL);
-
-	return code == STATUS_EARGUMENT ? STATUS_ECORRUPT : code;
-}
-
 /* Checks a string that must hold JSON itself: an object, or an array. STATUS_ECORRUPT with a sentence, -ENOMEM. */
 static int inner_check(const char *text, size_t bytes_max, bool wants_array, const char *what, struct reason *reason)
 {
 	json_t *root = NULL;
-	int code = strlen(text) <= bytes_max ? json_parse(text, strlen(text), &root) : STATUS_ECORRUPT;
+	int code = strlen(text) <= bytes_max ? json_text_parse_optional(text, &root) : STATUS_ECORRUPT;
 
 	if (!code && !(wants_array ? json_is_array(root) : json_is_object(root)))
 		code = STATUS_ECORRUPT;
 	json_decref(root);
-	return code == STATUS_ECORRUPT ? corrupt(reason, what) : code;
+	return code == STATUS_ECORRUPT ? generation_corrupt(reason, what) : code;
 }
 
 static int profile_decode(const json_t *row, struct generation_profile *at, struct reason *reason)
@@ -158,27 +133,24 @@ static int profile_decode(const json_t *row, struct generation_profile *at, stru
 	if (code)
 		return code;
 	if (at->facts.action > ACTION_ZERO || !(at->facts.decay_rest >= 0) || !(at->facts.decay_rest <= 1))
-		return corrupt(reason, at->facts.action > ACTION_ZERO ? "action" : "decay_rest");
+		return generation_corrupt(reason, at->facts.action > ACTION_ZERO ? "action" : "decay_rest");
 	if (source.wrong)
-		return corrupt(reason, source.wrong);
+		return generation_corrupt(reason, source.wrong);
 	code = profile_parse(specification, strlen(specification), &at->profile, reason);
 	return !code || code == -ENOMEM ? code : STATUS_ECORRUPT;
 }
 
-static int files_decode(struct source *source, struct generation *generation, struct reason *reason)
+static int files_take(const struct generation_summary *summary, struct generation *generation, struct reason *reason)
 {
-	const json_t *rows = member(source, "files");
-
-	if (json_array_size(rows) != generation->profile_count)
-		return corrupt(reason, "files");
+	if (summary->file_count != generation->profile_count)
+		return generation_corrupt(reason, "files");
 	for (uint32_t p = 0; p < generation->profile_count; p++) {
 		struct generation_profile *at = &generation->profiles[p];
-		struct source row = { json_array_get(rows, p), NULL };
 
-		at->file_bytes = number_get(&row, "bytes");
-		at->file_checksum = checksum_get(&row, "xxh3");
-		if (row.wrong || strcmp(string_get(&row, "profile"), at->profile.name) != 0)
-			return corrupt(reason, row.wrong ? row.wrong : "files");
+		at->file_bytes = summary->files[p].bytes;
+		at->file_checksum = summary->files[p].checksum;
+		if (strcmp(summary->files[p].profile, at->profile.name) != 0)
+			return generation_corrupt(reason, "files");
 	}
 	return 0;
 }
@@ -190,13 +162,13 @@ static int profiles_decode(struct source *source, struct generation *generation,
 	int code = 0;
 
 	if (count < 1 || count > PROFILE_COUNT_MAX)
-		return corrupt(reason, "profiles");
+		return generation_corrupt(reason, "profiles");
 	for (size_t p = 0; p < count && !code; p++) {
 		generation->profile_count = (uint32_t)p + 1;
 		code = profile_decode(json_array_get(rows, p), &generation->profiles[p], reason);
 		for (size_t q = 0; q < p && !code; q++)
 			if (strcmp(generation->profiles[p].profile.name, generation->profiles[q].profile.name) == 0)
-				code = corrupt(reason, "profiles");
+				code = generation_corrupt(reason, "profiles");
 	}
 	return code;
 }
@@ -210,7 +182,7 @@ static int next_profiles_decode(struct source *source, struct generation *genera
 	if (!rows)
 		return 0;
 	if (count < 1 || count > PROFILE_COUNT_MAX)
-		return corrupt(reason, "next_profiles");
+		return generation_corrupt(reason, "next_profiles");
 	generation->next_profiles = calloc(count, sizeof *generation->next_profiles);
 	if (!generation->next_profiles)
 		return -ENOMEM;
@@ -218,12 +190,12 @@ static int next_profiles_decode(struct source *source, struct generation *genera
 		const json_t *specification = json_array_get(rows, p);
 
 		if (!json_is_string(specification))
-			return corrupt(reason, "next_profiles");
+			return generation_corrupt(reason, "next_profiles");
 		code = profile_parse(json_string_value(specification), json_string_length(specification),
 		                     &generation->next_profiles[p], reason);
 		for (size_t q = 0; q < p && !code; q++)
 			if (strcmp(generation->next_profiles[p].name, generation->next_profiles[q].name) == 0)
-				return corrupt(reason, "next_profiles");
+				return generation_corrupt(reason, "next_profiles");
 	}
 	generation->next_count = (uint32_t)count;
 	return !code || code == -ENOMEM ? code : STATUS_ECORRUPT;
@@ -239,7 +211,7 @@ static int seen_decode(struct source *source, struct generation *generation, str
 	generation->seen = calloc(1, sizeof *generation->seen);
 	if (!generation->seen)
 		return -ENOMEM;
-	return json_is_string(text) && seen_parse(json_string_value(text), generation->seen) ? 0 : corrupt(reason, "seen");
+	return json_is_string(text) && seen_parse(json_string_value(text), generation->seen) ? 0 : generation_corrupt(reason, "seen");
 }
 
 static int tensor_decode(const json_t *row, struct manifest *manifest, struct reason *reason)
@@ -254,12 +226,12 @@ static int tensor_decode(const json_t *row, struct manifest *manifest, struct re
 
 	if (!json_is_string(name) || !json_is_array(extents) || !json_is_boolean(flag) || !dtype_text ||
 	    !dtype_parse(dtype_text, &dtype) || dimension_count > DIMENSION_COUNT_MAX)
-		return corrupt(reason, "tensors");
+		return generation_corrupt(reason, "tensors");
 	for (size_t d = 0; d < dimension_count; d++) {
 		const json_t *extent = json_array_get(extents, d);
 
 		if (!json_is_integer(extent) || json_integer_value(extent) < 0)
-			return corrupt(reason, "tensors");
+			return generation_corrupt(reason, "tensors");
 		shape[d] = (uint64_t)json_integer_value(extent);
 	}
 	code = manifest_add_tensor(manifest, json_string_value(name), json_string_length(name), dtype,
@@ -278,7 +250,7 @@ static int squares_decode(const json_t *row, double *ret_squares, struct reason 
 	double squares = text ? strtod(text, &end) : 0;
 
 	if (value && (!text || end == text || *end || !(squares >= 0)))
-		return corrupt(reason, "tensors");
+		return generation_corrupt(reason, "tensors");
 	*ret_squares = squares;
 	return 0;
 }
@@ -350,17 +322,6 @@ static int owners_get(struct source *source, struct generation *generation)
 	return 0;
 }
 
-/* Reads a row of so many integers. */
-static bool integers_get(const json_t *row, uint64_t *ret_values, size_t count)
-{
-	for (size_t i = 0; i < count; i++) {
-		if (!json_is_integer(json_array_get(row, i)))
-			return false;
-		ret_values[i] = (uint64_t)json_integer_value(json_array_get(row, i));
-	}
-	return true;
-}
-
 static uint64_t derived_branch(uint64_t run_id)
 {
 	return layout_checksum(&run_id, sizeof run_id) >> 1 | 1;
@@ -373,32 +334,18 @@ static uint64_t derived_branch(uint64_t run_id)
 static bool lineage_derive(const json_t *turns, struct model_facts *facts)
 {
 	const size_t count = json_array_size(turns);
-	uint64_t turn[2];
+	json_int_t version, step;
 
 	if (turns && (count < 1 || count > TURN_COUNT_MAX))
 		return false;
 	lineage_fork(&facts->lineage, derived_branch(count > 0 ? facts_origin(facts) : facts->average_id), 0, 0);
 	for (size_t i = 0; i < count; i++) {
-		if (!integers_get(json_array_get(turns, i), turn, 2))
+		if (json_unpack(json_array_get(turns, i), "[II]", &version, &step) != 0)
 			return false;
-		lineage_fork(&facts->lineage, derived_branch(facts->average_id ^ turn[0] << 32), turn[1], turn[0]);
+		lineage_fork(&facts->lineage, derived_branch(facts->average_id ^ (uint64_t)version << 32), (uint64_t)step,
+		             (uint64_t)version);
 	}
 	return true;
-}
-
-static bool lineage_decode(const json_t *rows, struct lineage *lineage)
-{
-	uint64_t row[4];
-
-	if (!json_is_array(rows) || json_array_size(rows) > BRANCH_COUNT_MAX)
-		return false;
-	lineage->count = 0;
-	while (lineage->count < json_array_size(rows)) {
-		if (!integers_get(json_array_get(rows, lineage->count), row, 4))
-			return false;
-		lineage->branches[lineage->count++] = (struct branch){row[0], row[1], row[2], row[3]};
-	}
-	return lineage_is_valid(lineage);
 }
 
 static void lineage_get(struct source *source, struct model_facts *facts)
@@ -407,7 +354,7 @@ static void lineage_get(struct source *source, struct model_facts *facts)
 
 	if (!lineage_derive(json_object_get(source->object, "turns"), facts) && !source->wrong)
 		source->wrong = "turns";
-	if (rows && !lineage_decode(rows, &facts->lineage) && !source->wrong)
+	if (rows && !generation_lineage_get(rows, &facts->lineage) && !source->wrong)
 		source->wrong = "branches";
 }
 
@@ -429,56 +376,45 @@ static int facts_decode(struct source *source, struct generation *generation, st
 	if (code)
 		return code;
 	if (model_name_check(model, strlen(model), NULL) != 0)
-		return corrupt(reason, "model");
+		return generation_corrupt(reason, "model");
 	strcpy(generation->model, model);
 	if (generation->world < 1 || generation->world > WORLD_MAX)
-		return corrupt(reason, "world");
+		return generation_corrupt(reason, "world");
 	if (generation->facts.stride == 0)
-		return corrupt(reason, "stride");
+		return generation_corrupt(reason, "stride");
 	code = guards_parse((struct text){ guards, strlen(guards) }, &generation->facts.guards, NULL);
 	if (code)
-		return code == -ENOMEM ? code : corrupt(reason, "guards");
+		return code == -ENOMEM ? code : generation_corrupt(reason, "guards");
 	if (!generation->facts.attributes)
-		return corrupt(reason, "attributes");
+		return generation_corrupt(reason, "attributes");
 	code = inner_check(generation->facts.attributes, ATTRIBUTES_BYTES_MAX, false, "attributes", reason);
 	if (!code && generation->facts.metadata)
 		code = inner_check(generation->facts.metadata, METADATA_BYTES_MAX, false, "metadata", reason);
 	return code;
 }
 
-/* Decodes a model's facts, or (has_files) a whole generation with tensors and files. */
-static int text_decode(const char *text, size_t text_bytes, bool has_files, struct generation *ret_generation,
+/* Decodes a model's facts, or with a summary a whole generation with tensors and files. Releases `root`. */
+static int root_decode(json_t *root, const struct generation_summary *summary, struct generation *ret_generation,
                        struct reason *reason)
 {
 	struct generation generation = { .manifest = NULL };
-	struct source source = { NULL, NULL };
-	json_t *root = NULL;
-	int code = json_parse(text, text_bytes, &root);
+	struct source source = { root, NULL };
+	int code = facts_decode(&source, &generation, reason);
 
-	source.object = root;
-	if (code == STATUS_ECORRUPT || (!code && !json_is_object(root)))
-		code = corrupt(reason, "{");
-	if (!code && number_get(&source, "format") != GENERATION_FORMAT)
-		code = reason_set(reason, STATUS_EVERSION,
-		                  "its format is %" PRIu64 ", but this daemon reads format %d: use the emad version "
-		                  "that wrote it",
-		                  number_get(&source, "format"), GENERATION_FORMAT);
-	if (!code)
-		code = facts_decode(&source, &generation, reason);
 	if (!code)
 		code = profiles_decode(&source, &generation, reason);
 	if (!code)
 		code = next_profiles_decode(&source, &generation, reason);
 	if (!code)
 		code = seen_decode(&source, &generation, reason);
-	if (!code && has_files && generation.version == 0)
-		code = corrupt(reason, "version");
-	if (!code && has_files)
-		code = files_decode(&source, &generation, reason);
-	if (!code && has_files)
+	if (!code && summary && generation.version == 0)
+		code = generation_corrupt(reason, "version");
+	if (!code && summary)
+		code = files_take(summary, &generation, reason);
+	if (!code && summary)
 		code = tensors_decode(&source, &generation, reason);
 	if (!code && source.wrong)
-		code = corrupt(reason, source.wrong);
+		code = generation_corrupt(reason, source.wrong);
 	json_decref(root);
 	if (code) {
 		generation_finish(&generation);
@@ -490,16 +426,18 @@ static int text_decode(const char *text, size_t text_bytes, bool has_files, stru
 
 int generation_decode(const char *text, size_t text_bytes, struct generation *ret_generation, struct reason *reason)
 {
-	if (!generation_text_check(text, text_bytes))
-		return reason_set(reason, STATUS_ECORRUPT,
-		                  "its manifest.json is truncated or damaged: the checksum of its %zu bytes does not "
-		                  "match",
-		                  text_bytes);
-	return text_decode(text, text_bytes, true, ret_generation, reason);
+	struct generation_summary summary;
+	json_t *root;
+	const int code = generation_parse(text, text_bytes, &summary, &root, reason);
+
+	return code ? code : root_decode(root, &summary, ret_generation, reason);
 }
 
 int generation_facts_decode(const char *text, size_t text_bytes, struct generation *ret_generation,
                             struct reason *reason)
 {
-	return text_decode(text, text_bytes, false, ret_generation, reason);
+	json_t *root;
+	const int code = generation_root_parse(text, text_bytes, &root, reason);
+
+	return code ? code : root_decode(root, NULL, ret_generation, reason);
 }

@@ -8,7 +8,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "daemon/core/common/json_text.h"
+#include "proto/format/json_text.h"
 #include "proto/wire/limits.h"
 
 static json_t *entry_make(const struct history_entry *entry)

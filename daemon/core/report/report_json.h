@@ -8,7 +8,7 @@
 #include <stdbool.h>
 #include <stdint.h>
 
-#include "daemon/core/common/json_text.h"
+#include "proto/format/json_text.h"
 #include "daemon/core/model/facts.h"
 #include "proto/util/lineage.h"
 

@@ -150,7 +150,7 @@ int files_run_id_read(const struct files_place *place, int directory, const stru
 	int code = manifest_load(place, directory, checkpoint, &text, &bytes, reason);
 
 	if (!code)
-		code = generation_summary_read(text, bytes, &summary, reason);
+		code = generation_parse(text, bytes, &summary, NULL, reason);
 	if (!code)
 		*ret_average_id = average_id_of(summary.average_id, summary.model);
 	free(text);
@@ -206,7 +206,7 @@ static char *identified_text(char *text, size_t *bytes, uint64_t id)
 	text[*bytes] = '\0';
 	for (const char *at = text; (at = strstr(at, ",\"files\":[")) != NULL; at++)
 		end = at;
-	if (!end || generation_summary_read(text, *bytes, &summary, NULL) != 0 || !(identified = malloc(*bytes + 64 + GENERATION_END_BYTES_MAX)))
+	if (!end || generation_parse(text, *bytes, &summary, NULL, NULL) != 0 || !(identified = malloc(*bytes + 64 + GENERATION_END_BYTES_MAX)))
 		return NULL;
 	for (uint32_t i = 0; i < summary.file_count; i++)
 		files[i] = (struct generation_file){ summary.files[i].profile, summary.files[i].bytes, summary.files[i].checksum };

@@ -94,9 +94,9 @@ static int averages_delete(struct deletion *deletion)
 	int code = files_manifest_read(place, deletion->fd, &text, &bytes, deletion->reason);
 
 	if (!code)
-		code = generation_summary_read(text, bytes, &summary, deletion->reason);
+		code = generation_parse(text, bytes, &summary, NULL, deletion->reason);
 	free(text);
-	if (code == STATUS_ECORRUPT)
+	if (code == STATUS_ECORRUPT || code == STATUS_EVERSION)
 		code = files_directory_list(place, deletion->fd, ".", safetensors_delete, deletion, deletion->reason);
 	for (uint32_t i = 0; i < summary.file_count; i++) {
 		generation_file_name(summary.files[i].profile, name);

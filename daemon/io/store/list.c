@@ -52,7 +52,7 @@ static void contents_look(const struct files_place *place, int directory, struct
 	int code = files_manifest_read(place, directory, &text, &text_bytes, &reason);
 
 	if (!code) {
-		code = generation_summary_read(text, text_bytes, &summary, &reason);
+		code = generation_parse(text, text_bytes, &summary, NULL, &reason);
 		free(text);
 	}
 	if (files_file_look(place, directory, FILES_MANIFEST, &bytes, &at->wall_us))

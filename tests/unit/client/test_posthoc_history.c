@@ -34,7 +34,10 @@ static const struct {
 
 START_TEST(finds_the_earliest_step_that_nothing_has_restored)
 {
-	ck_assert_uint_eq(posthoc_history_break(rows[_i].history), rows[_i].step);
+	uint64_t step;
+
+	ck_assert_int_eq(posthoc_history_break(rows[_i].history, &step), 0);
+	ck_assert_uint_eq(step, rows[_i].step);
 }
 END_TEST
 

@@ -126,7 +126,7 @@ START_TEST(a_summary_is_read_past_all_that_is_not_its_own)
 	                           "\"updates\":12,\"published_us\":99,\"has_step\":true,\"metadata\":null,\"profiles\":[{\"x\":"
 	                           "[1,-2.5e3,\"]\"],\"step\":7}],\"tensors\":[[\"head.weight\",\"F32\",[4,8],false],[]]", &bytes);
 
-	ck_assert_msg(generation_summary_read(text, bytes, &summary, &reason) == 0, "%s", reason.text);
+	ck_assert_msg(generation_parse(text, bytes, &summary, NULL, &reason) == 0, "%s", reason.text);
 	ck_assert_str_eq(summary.model, "run42/net");
 	ck_assert_uint_eq(summary.name.version, 1187);
 	ck_assert_uint_eq(summary.name.step, UINT64_MAX);
@@ -139,10 +139,10 @@ START_TEST(a_summary_is_read_past_all_that_is_not_its_own)
 	ck_assert_str_eq(summary.files[1].profile, "slow");
 	/* Every prefix is refused, and so is any other byte. */
 	for (size_t i = 0; i < bytes; i++)
-		ck_assert_int_eq(generation_summary_read(text, i, &summary, &reason), STATUS_ECORRUPT);
+		ck_assert_int_eq(generation_parse(text, i, &summary, NULL, &reason), STATUS_ECORRUPT);
 	for (size_t i = 0; i < bytes; i++) {
 		text[i] ^= 1;
-		ck_assert_int_eq(generation_summary_read(text, bytes, &summary, &reason), STATUS_ECORRUPT);
+		ck_assert_int_eq(generation_parse(text, bytes, &summary, NULL, &reason), STATUS_ECORRUPT);
 		text[i] ^= 1;
 	}
 	free(text);
@@ -169,7 +169,7 @@ START_TEST(a_manifest_with_a_right_checksum_is_not_believed_either)
 		size_t bytes;
 		char *text = manifest_make(bad[i], &bytes);
 
-		ck_assert_msg(generation_summary_read(text, bytes, &summary, &reason) == STATUS_ECORRUPT, "%s", bad[i]);
+		ck_assert_msg(generation_parse(text, bytes, &summary, NULL, &reason) == STATUS_ECORRUPT, "%s", bad[i]);
 		ck_assert(reason.text[0]);
 		free(text);
 	}

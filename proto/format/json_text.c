@@ -1,7 +1,7 @@
 /*
  * Writes JSON after measuring it, and reads it twice to compare. See json_text.h.
  */
-#include "daemon/core/common/json_text.h"
+#include "proto/format/json_text.h"
 
 #include <errno.h>
 #include <jansson.h>
@@ -9,6 +9,7 @@
 #include <stdbool.h>
 #include <stdio.h>
 #include <stdlib.h>
+#include <string.h>
 
 enum { ESCAPED_BYTES = 4 }; /* how many bytes one byte of a path becomes at most */
 
@@ -76,4 +77,10 @@ int json_text_parse(const char *text, size_t bytes, struct json_t **ret_root, st
 	json_decref(root);
 	json_decref(again);
 	return is_wrong ? reason_set(reason, STATUS_EARGUMENT, "%s at byte %d", error.text, error.position) : -ENOMEM;
+}
+
+int json_text_parse_optional(const char *text, struct json_t **ret_root)
+{
+	*ret_root = NULL;
+	return text && json_text_parse(text, strlen(text), ret_root, NULL) == -ENOMEM ? -ENOMEM : 0;
 }

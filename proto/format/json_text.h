@@ -27,3 +27,6 @@ struct json_t *json_text_string(const char *format, ...) __attribute__((format(p
  * ("... at byte 6").
  */
 int json_text_parse(const char *text, size_t bytes, struct json_t **ret_root, struct reason *reason);
+
+/* Parses a value of a file's metadata, which anybody may have written: *ret_root is NULL if it is NULL or no JSON. -ENOMEM. */
+int json_text_parse_optional(const char *text, struct json_t **ret_root);

@@ -324,8 +324,8 @@ void filesystem_describe(const struct filesystem *filesystem, char *text, size_t
 	/* In the order of enum filesystem_lack. */
 	static const char *const phrases[] = {
 		"cannot synchronise directories, so a power cut may undo the newest checkpoint",
-		"does not support locks, so do not let an older emad release use it at the same time",
-		"has locks for one node only, so do not let an older emad release use it from another node",
+		"does not support locks, which emad works around",
+		"has locks for one node only, which emad works around",
 		"cannot exchange two directories atomically, which emad works around",
 		"does not report the real owners of files, which emad works around",
 	};

@@ -22,8 +22,8 @@ static inline bool number_is_digit(char c)
 }
 
 /*
- * A JSON-like number that fills the text, also with a bare leading point: ".9999"; nothing else (no "inf", no "0x1p-1",
- * no "+1"). Too large a number is read as infinity. False otherwise, *ret_number untouched.
+ * A decimal number that fills the text, such as ".9999" or "1e5"; nothing else (no "inf", no "0x1p-1").
+ * Too large a number is read as infinity. False otherwise, *ret_number untouched.
  */
 bool number_parse(const char *text, double *ret_number);
 

@@ -272,8 +272,8 @@ START_TEST(what_may_be_meant_otherwise_is_said_and_can_be_used)
 	const char *check[] = {"--check-config", path, NULL}, *print[] = {"--print-config", "--json", "--config", path, NULL};
 	char line[200];
 
-	conf_write("conf", "[access]\nread-users=root ; bbo\npush-users=root\n");
-	snprintf(line, sizeof(line), "emad: %s:2: [access] read-users: 'bbo' after the ';' was taken as a comment", path);
+	conf_write("conf", "[checkpoint]\nended-max=200\n");
+	snprintf(line, sizeof(line), "emad: %s:2: [checkpoint] ended-max=200", path);
 	ck_assert_int_eq(run(check), 0);
 	expect_said(line);
 	expect_said("valid, but see the warnings above\n");
@@ -283,18 +283,13 @@ START_TEST(what_may_be_meant_otherwise_is_said_and_can_be_used)
 }
 END_TEST
 
-START_TEST(what_may_be_meant_otherwise_on_the_command_line_and_in_the_environment_is_said)
+START_TEST(what_may_be_meant_otherwise_on_the_command_line_is_said)
 {
-	const char *print[] = {"--print-config", "--config", path, "--slots=4", "--state-dir=~/ema", "--http-listen", "127.0.0.1:1",
+	const char *print[] = {"--print-config", "--config", path, "--slots=4", "--http-listen", "127.0.0.1:1",
 		               "--slots", "4", "--http-listen", "127.0.0.1:2", NULL};
 
 	conf_write("conf", "");
-	ck_assert_int_eq(setenv("RUNTIME_DIRECTORY", "/run/a:/run/b", 1), 0);
 	ck_assert_int_eq(run(print), 0);
-	ck_assert_int_eq(unsetenv("RUNTIME_DIRECTORY"), 0);
-	expect_said("emad: the environment's RUNTIME_DIRECTORY: runtime-dir=/run/a:/run/b: "
-	            "':' was taken literally, as part of the path");
-	expect_said("/~/ema: '~' was taken literally, as part of the path");
 	expect_said("emad: --http-listen is given several times, and only the last one is used: 127.0.0.1:2 (write a list with commas)\n");
 	ck_assert_ptr_null(strstr(said, "--slots is given"));
 }
@@ -335,7 +330,7 @@ START_TEST(what_can_change_changes_and_the_rest_is_named)
 	daemon_open();
 	ck_assert_ptr_nonnull(strstr(status_ask(), "\"memory_bytes_max\":1073741824"));
 	conf_write("conf", "[daemon]\nworkers=1\n[limits]\nmemory-max=2G\nmodels-max=8\nconnections-max=30\nbody-max=16M\n"
-	                   "[access]\nsocket-mode=0600\nadmin-users= ; bbo\n[model *]\nstride=2\n");
+	                   "[access]\nsocket-mode=0600\nadmin-users= # nobody\n[model *]\nstride=2\n");
 	reload();
 	ck_assert_ptr_nonnull(strstr(status_ask(), "\"memory_bytes_max\":2147483648"));
 	ck_assert_ptr_nonnull(strstr(status_ask(), "\"workers\":2"));
@@ -353,7 +348,6 @@ START_TEST(what_can_change_changes_and_the_rest_is_named)
 	harness_log_wait(&harness, "socket-mode=0600 (");
 	harness_log_wait(&harness, "1 [model PATTERN] sections (0 before");
 	harness_log_wait(&harness, "the configuration was reloaded: 6 changes");
-	harness_log_wait(&harness, "[access] admin-users: 'bbo' after the ';' was taken as a comment");
 	/* models-max is set on the command line, which counts more than the file. */
 	ck_assert_int_eq(harness_log_count(&harness, "models-max"), 0);
 	daemon_close();
@@ -642,7 +636,7 @@ static Suite *config_suite(void)
 	tcase_add_test(cases, what_is_printed_can_be_read_again);
 	tcase_add_test(cases, everything_that_is_wrong_is_said_at_once);
 	tcase_add_test(cases, what_may_be_meant_otherwise_is_said_and_can_be_used);
-	tcase_add_test(cases, what_may_be_meant_otherwise_on_the_command_line_and_in_the_environment_is_said);
+	tcase_add_test(cases, what_may_be_meant_otherwise_on_the_command_line_is_said);
 	tcase_add_test(cases, a_file_that_cannot_be_read_is_wrong_too);
 	tcase_add_test(cases, the_json_names_files_and_patterns);
 	tcase_add_test(cases, what_can_change_changes_and_the_rest_is_named);

@@ -65,7 +65,7 @@ uint64_t disk_call_count(const struct disk *disk);
 /* Descriptors and lists that are open. */
 uint64_t disk_open_count(const struct disk *disk);
 
-/* The process is gone, and the host lives: nothing is open or locked, everything else as it was, the power on. */
+/* The process is gone, and the host lives: nothing is open, everything else as it was, the power on. */
 void disk_process_ends(struct disk *disk);
 
 /*

@@ -53,11 +53,6 @@ static int faulty_fstat(int fd, struct stat *ret_facts)
 	return fails("fstat") ? -1 : files_system.fstat(fd, ret_facts);
 }
 
-static int faulty_flock(int fd, int operation)
-{
-	return fails("flock") ? -1 : files_system.flock(fd, operation);
-}
-
 static DIR *faulty_fdopendir(int fd)
 {
 	return fails("fdopendir") ? NULL : files_system.fdopendir(fd);
@@ -143,7 +138,6 @@ const struct files_calls faulty_files = {
 	.openat = faulty_openat,
 	.mkdirat = faulty_mkdirat,
 	.fstat = faulty_fstat,
-	.flock = faulty_flock,
 	.fdopendir = faulty_fdopendir,
 	.readdir = faulty_readdir,
 	.closedir = faulty_closedir,

@@ -3,6 +3,7 @@
  */
 #include "client/emactl/emactl.h"
 
+#include "client/connection/spawn.h"
 #include "client/connection/url.h"
 #include "client/emactl/requests/ask.h"
 #include "client/emactl/requests/http_forward.h"
@@ -10,7 +11,6 @@
 #include "client/emactl/terminal/suggestion.h"
 
 #include <fcntl.h>
-#include <spawn.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -28,17 +28,12 @@ static const struct command_option PAGE_OPTIONS[] = {
 /* Opens a browser, if there is a desktop. */
 static void browser_open(char *url)
 {
-	char program[] = "xdg-open", *arguments[] = {program, url, NULL};
-	posix_spawn_file_actions_t actions;
+	const char *const arguments[] = {"xdg-open", url, NULL};
+	const struct spawn spawn = {arguments[0], arguments, .fds = {SPAWN_NULL, SPAWN_NULL, SPAWN_NULL}, .fd_count = 3};
 	pid_t pid;
 
-	if (!isatty(STDOUT_FILENO) || (!getenv("DISPLAY") && !getenv("WAYLAND_DISPLAY")))
-		return;
-	posix_spawn_file_actions_init(&actions);
-	posix_spawn_file_actions_addopen(&actions, STDOUT_FILENO, "/dev/null", O_WRONLY, 0);
-	posix_spawn_file_actions_addopen(&actions, STDERR_FILENO, "/dev/null", O_WRONLY, 0);
-	(void)posix_spawnp(&pid, program, &actions, NULL, arguments, environ);
-	posix_spawn_file_actions_destroy(&actions);
+	if (isatty(STDOUT_FILENO) && (getenv("DISPLAY") || getenv("WAYLAND_DISPLAY")))
+		(void)spawn_start(&spawn, &pid);
 }
 
 static void url_show(const struct emactl *emactl, char *url)

@@ -176,7 +176,7 @@ static int posthoc_run(struct emactl *emactl)
 	posthoc.options.model = posthoc.snapshots.model;
 	if (!status)
 		status = posthoc_make(emactl, &posthoc);
-	snapshots_finish(&posthoc.snapshots);
+	snapshots_close(&posthoc.snapshots);
 	return status;
 }
 

@@ -7,6 +7,7 @@
  */
 #include "client/emactl/doctor/doctor.h"
 
+#include "client/connection/spawn.h"
 #include "client/emactl/requests/fields.h"
 
 #include <errno.h>
@@ -30,6 +31,8 @@ enum { ANSWER_BYTES_MAX = 1 << 20, COMMAND_LINE_BYTES_MAX = 65536, ARGUMENT_COUN
 /* Runs a program. Returns what it prints, for the caller to free; NULL: it could not be run. *ret_status: -1: it did not exit. */
 static char *program_ask(char **arguments, const char *directory, int *ret_status)
 {
+	/* The daemon's relative paths begin in its folder. If that is closed to the user, so are the files. */
+	const char *words[ARGUMENT_COUNT_MAX + 8] = {"sh", "-c", "cd \"$0\" || cd /; exec \"$@\"", directory ? directory : "."};
 	char *answer = calloc(1, ANSWER_BYTES_MAX);
 	size_t bytes = 0;
 	ssize_t count = 1;
@@ -41,18 +44,10 @@ static char *program_ask(char **arguments, const char *directory, int *ret_statu
 		free(answer);
 		return NULL;
 	}
-	child = fork();
-	if (child == 0) {
-		const int nothing = open("/dev/null", O_RDWR | O_CLOEXEC);
-
-		dup2(nothing, STDIN_FILENO);
-		dup2(nothing, STDERR_FILENO);
-		dup2(ends[1], STDOUT_FILENO);
-		/* The daemon's relative paths begin in its folder. If that is closed to the user, so are the files. */
-		if (!directory || chdir(directory) == 0 || chdir("/") == 0)
-			execvp(arguments[0], arguments);
-		_exit(EX_UNAVAILABLE);
-	}
+	for (size_t i = 0; arguments[i]; i++)
+		words[4 + i] = arguments[i];
+	if (spawn_start(&(struct spawn){"/bin/sh", words, .fds = {SPAWN_NULL, ends[1], SPAWN_NULL}, .fd_count = 3}, &child))
+		child = 0;
 	close(ends[1]);
 	while (child > 0 && count > 0 && bytes < ANSWER_BYTES_MAX - 1) {
 		count = read(ends[0], answer + bytes, ANSWER_BYTES_MAX - 1 - bytes);

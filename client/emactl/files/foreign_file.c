@@ -3,13 +3,13 @@
  */
 #include "client/emactl/files/foreign_file.h"
 
+#include "client/connection/spawn.h"
 #include "client/emad.h"
 #include "proto/util/name.h"
 
 #include <errno.h>
 #include <fcntl.h>
 #include <signal.h>
-#include <spawn.h>
 #include <stdint.h>
 #include <stdlib.h>
 #include <string.h>
@@ -76,7 +76,6 @@ int foreign_file_start(struct foreign_file *file, const char *const *words, size
 {
 	const char *python = getenv("EMAD_PYTHON");
 	const char **arguments = calloc(word_count + 4, sizeof(*arguments));
-	posix_spawn_file_actions_t actions;
 	int ends[2], code;
 
 	*file = (struct foreign_file){.said = tmpfile()};
@@ -89,12 +88,9 @@ int foreign_file_start(struct foreign_file *file, const char *const *words, size
 	arguments[1] = "-c";
 	arguments[2] = PROGRAM;
 	memcpy(arguments + 3, words, word_count * sizeof(*words));
-	posix_spawn_file_actions_init(&actions);
-	posix_spawn_file_actions_addopen(&actions, STDIN_FILENO, "/dev/null", O_RDONLY, 0);
-	posix_spawn_file_actions_adddup2(&actions, ends[1], STDOUT_FILENO);
-	posix_spawn_file_actions_adddup2(&actions, fileno(file->said), STDERR_FILENO);
-	code = -posix_spawnp(&file->reader, arguments[0], &actions, NULL, (char *const *)arguments, environ);
-	posix_spawn_file_actions_destroy(&actions);
+	code = spawn_start(&(struct spawn){arguments[0], arguments, .fds = {SPAWN_NULL, ends[1], fileno(file->said)},
+					   .fd_count = 3},
+			   &file->reader);
 	free(arguments);
 	close(ends[1]);
 	if (code) {

@@ -3,12 +3,12 @@
  */
 #include "client/emactl/requests/http_route.h"
 
-#include <ctype.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 
 #include "client/connection/client.h"
+#include "proto/util/percent.h"
 
 static const char MODELS[] = "GET /v1/models ", IMAGE[] = ".safetensors";
 
@@ -16,23 +16,14 @@ static const char MODELS[] = "GET /v1/models ", IMAGE[] = ".safetensors";
 static bool model_read(const char *request, char ret_model[MODEL_NAME_BYTES_MAX + 1])
 {
 	char path[1024], *last;
-	size_t bytes = 0;
 
 	if (sscanf(request, "%*s /v1/%*[a-z]/%1023[^? ]", path) != 1)
 		return false;
 	last = strrchr(path, '/');
 	if (last && strstr(last, IMAGE))
 		*last = '\0';
-	for (const char *at = path; *at && bytes < MODEL_NAME_BYTES_MAX; at++) {
-		ret_model[bytes++] = *at;
-		if (*at == '%' && isxdigit((unsigned char)at[1]) && isxdigit((unsigned char)at[2])) {
-			const char digits[] = {at[1], at[2], '\0'};
-
-			ret_model[bytes - 1] = (char)strtol(digits, NULL, 16);
-			at += 2;
-		}
-	}
-	ret_model[bytes] = '\0';
+	(void)percent_decode(path);
+	(void)snprintf(ret_model, MODEL_NAME_BYTES_MAX + 1, "%.*s", MODEL_NAME_BYTES_MAX, path);
 	return true;
 }
 

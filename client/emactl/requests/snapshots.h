@@ -18,11 +18,11 @@ struct snapshots {
 
 /*
  * from: the value of --from, or NULL. are_files: --files was given. An exit status with the error printed. The caller zeroes
- * *snapshots first, does not move it, and always calls snapshots_finish. If `from` has state directories, it
+ * *snapshots first, does not move it, and always calls snapshots_close. If `from` has state directories, it
  * becomes emactl->directory.
  */
 int snapshots_find(struct emactl *emactl, const char *from, bool are_files, struct snapshots *snapshots);
-void snapshots_finish(struct snapshots *snapshots);
+void snapshots_close(struct snapshots *snapshots);
 
 /* Returns the step of the snapshot that is nearest to a step; 0 if the snapshots cannot be read. */
 uint64_t snapshots_nearest(const struct snapshots *snapshots, uint64_t step);

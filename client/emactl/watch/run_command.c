@@ -3,36 +3,42 @@
  */
 #include "client/emactl/watch/run_command.h"
 
+#include "client/connection/spawn.h"
 #include "client/connection/wait.h"
 
 #include <errno.h>
 #include <fcntl.h>
 #include <signal.h>
-#include <stdlib.h>
-#include <sys/prctl.h>
 #include <sys/wait.h>
 #include <unistd.h>
 
-enum { EXIT_NO_SHELL = 127 };
+/* Shell scripts use the descriptors below this one for themselves. */
+enum { LIFELINE_FD_MIN = 100 };
 
-/* Runs in the child, between fork and exec: only calls that are safe in a program with threads. */
-static void child_become(const char *command, const int outputs[2], const sigset_t *mask, pid_t parent)
+/*
+ * If this program is killed, nobody waits for the command any more. So the command inherits the reading end of a pipe
+ * whose other end only this program has, and the kernel sends its group SIGTERM when that one is closed (O_ASYNC).
+ */
+static int lifeline_open(int ret_ends[2])
 {
-	const int nothing = open("/dev/null", O_RDONLY);
+	int ends[2];
 
-	setpgid(0, 0);
-	/* If this program is killed, nobody waits for the command any more, so the kernel ends it. */
-	prctl(PR_SET_PDEATHSIG, SIGTERM);
-	if (getppid() != parent)
-		_exit(EXIT_NO_SHELL);
-	signal(SIGPIPE, SIG_DFL);
-	if (nothing >= 0)
-		dup2(nothing, STDIN_FILENO);
-	dup2(outputs[0], STDOUT_FILENO);
-	dup2(outputs[1], STDERR_FILENO);
-	sigprocmask(SIG_SETMASK, mask, NULL);
-	execl("/bin/sh", "sh", "-c", command, (char *)NULL);
-	_exit(EXIT_NO_SHELL);
+	if (pipe2(ends, O_CLOEXEC) != 0)
+		return -errno;
+	ret_ends[0] = fcntl(ends[0], F_DUPFD, LIFELINE_FD_MIN);
+	ret_ends[1] = ends[1];
+	close(ends[0]);
+	(void)fcntl(ret_ends[0], F_SETSIG, SIGTERM);
+	(void)fcntl(ret_ends[0], F_SETFL, O_ASYNC);
+	return 0;
+}
+
+/* What the command has left running in the background goes on. */
+static void lifeline_close(const int ends[2])
+{
+	(void)fcntl(ends[0], F_SETFL, 0);
+	close(ends[0]);
+	close(ends[1]);
 }
 
 /* Waits until the command has ended, and passes on the signals that this program gets. */
@@ -60,10 +66,15 @@ int run_command(const char *command, const int outputs[2], struct command_result
 {
 	const uint64_t started_us = wait_now_us();
 	struct command_result result = {0};
-	const pid_t self = getpid();
+	const char *const arguments[] = {"sh", "-c", command, NULL};
+	const struct spawn spawn = {"/bin/sh", arguments, .fds = {SPAWN_NULL, outputs[0], outputs[1]}, .fd_count = 3,
+				    .scope = SPAWN_GROUP};
 	sigset_t signals, before;
 	pid_t child;
+	int lifeline[2] = {-1, -1}, code = lifeline_open(lifeline);
 
+	if (code)
+		return code;
 	sigemptyset(&signals);
 	sigaddset(&signals, SIGCHLD);
 	sigaddset(&signals, SIGINT);
@@ -71,20 +82,14 @@ int run_command(const char *command, const int outputs[2], struct command_result
 	sigaddset(&signals, SIGHUP);
 	signal(SIGCHLD, SIG_DFL);
 	sigprocmask(SIG_BLOCK, &signals, &before);
-	child = fork();
-	if (child == 0)
-		child_become(command, outputs, &before, self);
-	if (child < 0) {
-		const int error = errno;
-
-		sigprocmask(SIG_SETMASK, &before, NULL);
-		return -error;
+	code = spawn_start(&spawn, &child);
+	if (code == 0) {
+		(void)fcntl(lifeline[0], F_SETOWN, -child);
+		child_wait(child, &signals, &result);
+		result.elapsed_us = wait_now_us() - started_us;
+		*ret_result = result;
 	}
-	/* The child does this, too, because either process may be first. */
-	setpgid(child, child);
-	child_wait(child, &signals, &result);
+	lifeline_close(lifeline);
 	sigprocmask(SIG_SETMASK, &before, NULL);
-	result.elapsed_us = wait_now_us() - started_us;
-	*ret_result = result;
-	return 0;
+	return code;
 }

@@ -3,7 +3,9 @@
  */
 #include "daemon/core/http/web_path.h"
 
-#include <ctype.h>
+#include "proto/util/percent.h"
+
+#include <stdio.h>
 #include <errno.h>
 #include <stdbool.h>
 #include <string.h>
@@ -18,40 +20,22 @@ static const struct {
 
 static const char MODELS[] = "/v1/models/", RECENT[] = "/v1/recent/", RUNS[] = "/v1/runs/", SUFFIX[] = ".safetensors";
 
-static int digit(char c)
-{
-	if (isdigit((unsigned char)c))
-		return c - '0';
-	return isxdigit((unsigned char)c) ? tolower((unsigned char)c) - 'a' + 10 : -1;
-}
-
 /* Reads `count` characters of a path into a name, and replaces their escapes. */
 static int name_read(const char *text, size_t count, const char *what, char *name, size_t capacity, size_t *ret_bytes,
                      struct reason *reason)
 {
-	size_t bytes = 0;
+	char decoded[3 * (MODEL_NAME_BYTES_MAX + 1) + 1];
 
-	for (size_t i = 0; i < count; i++, bytes++) {
-		char c = text[i];
-
-		if (c == '%') {
-			int high = i + 1 < count ? digit(text[i + 1]) : -1;
-			int low = i + 2 < count ? digit(text[i + 2]) : -1;
-
-			if (high < 0 || low < 0)
-				return reason_set(reason, STATUS_ENAME,
-				                  "'%%' in a path must be followed by two hexadecimal digits, as in "
-				                  "%%2F");
-			c = (char)(high * 16 + low);
-			i += 2;
-		}
-		if (bytes + 1 == capacity)
-			return reason_set(reason, STATUS_ENAME, "the %s name in the path is longer than %zu bytes",
-			                  what, capacity - 1);
-		name[bytes] = c;
-	}
-	name[bytes] = '\0';
-	*ret_bytes = bytes;
+	/* If this cuts the text, it is too long for a name even if it consists of escapes. */
+	(void)snprintf(decoded, sizeof decoded, "%.*s", (int)count, text);
+	if (!percent_decode(decoded) && count < sizeof decoded)
+		return reason_set(reason, STATUS_ENAME,
+		                  "'%%' in a path must be followed by two hexadecimal digits other than 00, as in %%2F");
+	*ret_bytes = strlen(decoded);
+	if (*ret_bytes >= capacity)
+		return reason_set(reason, STATUS_ENAME, "the %s name in the path is longer than %zu bytes", what,
+		                  capacity - 1);
+	strcpy(name, decoded);
 	return 0;
 }
 

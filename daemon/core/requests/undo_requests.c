@@ -47,21 +47,6 @@ static int run_reply(struct call *call, uint64_t run, uint64_t step)
 	return 0;
 }
 
-/* For a replica that reads before the trainer of its job has come back from an outage. */
-static int run_return(struct call *call, const char *name)
-{
-	struct model *model = NULL;
-	const int code = call_model(call, &model);
-
-	if (code)
-		return code;
-	if (!undo_is_known(call, model))
-		return CALL_WAIT;
-	if (undo_has_displaced(call->service, model, call->request->run))
-		return undo_return(call, model, call->request->run);
-	return undo_hold(call, name);
-}
-
 int undo_hold_handle(struct call *call)
 {
 	char name[MODEL_NAME_BYTES_MAX + 1];
@@ -72,9 +57,7 @@ int undo_hold_handle(struct call *call)
 		return code;
 	if (job)
 		return run_reply(call, job->undo.noted_count > 0 ? job->undo.noted[0].id : 0, job->undo.step);
-	if (call->request->present & REQUEST_HAS(run))
-		code = run_return(call, name);
-	else if (!call->request->keep || !checkpoint_possible(call->service) || catalog_undo_note(call->service, name))
+	if (!call->request->keep || !checkpoint_possible(call->service) || catalog_undo_note(call->service, name))
 		code = undo_hold(call, name);
 	else if (store_is_moving(call->service, name)) /* another rank's request may be writing the note */
 		code = CALL_WAIT;

@@ -8,22 +8,12 @@
 #include <limits.h>
 #include <stdio.h>
 #include <string.h>
-#include <sys/file.h>
 #include <time.h>
 #include <unistd.h>
 
 #include "proto/system/filesystem.h"
 
 /* ---- the state directory ----------------------------------------------------------------------------------------- */
-
-/*
- * Locks the state directory; several of our threads share the lock. It keeps out emads of earlier releases, which knew no other lock;
- * place->claim keeps out all others. Returns 0 or -1 with errno: EWOULDBLOCK if somebody else holds the lock.
- */
-static int root_lock(const struct files_place *place, int fd)
-{
-	return place->calls->flock(fd, LOCK_SH | LOCK_NB) == 0 || filesystem_is_unsupported(errno) ? 0 : -1;
-}
 
 /* Brings the directory's name to the disk, even if the directory was there: the daemon that made it may have been killed before. */
 static int root_synchronise(const struct files_place *place, int root, struct reason *reason)
@@ -80,15 +70,8 @@ static int root_open(const struct files_place *place, bool makes, struct reason 
 	if (fd < 0)
 		return files_failed(place, reason, "cannot open the state directory", state_dir);
 	code = made ? root_claim(place, reason) : 0;
-	if (code)
-		;
-	else if (root_lock(place, fd) == 0)
-		code = makes ? root_synchronise(place, fd, reason) : 0;
-	else if (errno == EWOULDBLOCK)
-		code = reason_set(reason, -EBUSY, "another emad writes to the state directory '%.200s': give "
-		                  "each its own with --state-dir", state_dir);
-	else
-		code = files_failed(place, reason, "cannot lock the state directory", state_dir);
+	if (!code && makes)
+		code = root_synchronise(place, fd, reason);
 	if (!code && made)
 		code = root_furnish(place, fd, reason);
 	if (code)

@@ -18,12 +18,6 @@ SUSPICIOUS = [
         for key in ("ended", "unnamed")
         for value in ("500", "500000", "500000000000", "1e12", "500B", "500K", "500M", "0.5G")
     ),
-    ("checkpoint", "checkpoint-interval", "10"),
-    ("daemon", "stop-timeout", "0"),
-    ("limits", "memory-max", "16777216"),
-    ("limits", "memory-max-per-user", "131072"),
-    ("limits", "wait-max", "2"),
-    ("network", "keepalive", "5"),
 ]
 CLEAR = [
     *(

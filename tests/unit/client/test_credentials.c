@@ -19,7 +19,7 @@ static const struct {
 	{ "#" TOKEN "\n", "#" TOKEN, NULL },
 	{ "#" TOKEN "\n# made in May\n", "#" TOKEN, NULL },
 	{ "laptop " TOKEN " push\n", NULL, "put only the token itself on that line" },
-	{ "", NULL, "has 0 bytes" },
+	{ "", NULL, "is empty" },
 };
 
 START_TEST(the_token_is_the_first_word_that_is_meant)

@@ -3,6 +3,7 @@
 #include "tests/run_suite.h"
 
 #include <check.h>
+#include <locale.h>
 #include <stdlib.h>
 #include <string.h>
 
@@ -174,6 +175,7 @@ int main(void)
 {
 	TCase *tcase = tcase_create("fields");
 
+	setlocale(LC_CTYPE, "C.UTF-8"); /* as emactl does */
 	tcase_add_test(tcase, members_of_every_kind_have_a_text);
 	tcase_add_test(tcase, what_is_missing_or_of_another_type_is_a_dash);
 	tcase_add_test(tcase, a_long_text_is_cut_to_its_buffer);

@@ -3,6 +3,7 @@
 #include "tests/run_suite.h"
 
 #include <check.h>
+#include <locale.h>
 #include <stdlib.h>
 #include <string.h>
 
@@ -188,6 +189,7 @@ int main(void)
 {
 	TCase *tests = tcase_create("rows");
 
+	setlocale(LC_CTYPE, "C.UTF-8"); /* as emactl does */
 	tcase_add_test(tests, the_first_state_that_holds_is_shown);
 	tcase_add_test(tests, a_model_without_news_becomes_idle_and_a_refusal_is_shown_for_a_while);
 	tcase_add_test(tests, rates_come_of_two_looks_and_survive_no_step_back);

@@ -97,7 +97,8 @@ START_TEST(names_are_bounded_and_may_hold_anything)
 	strcat(text, ".safetensors");
 	ck_assert_int_eq(web_path_parse(text, &path, &reason), STATUS_ENAME);
 	ck_assert_msg(strstr(reason.text, "longer than 64 bytes") != NULL, "%s", reason.text);
-	for (int byte = 0; byte < 256; byte++) {
+	ck_assert_int_eq(web_path_parse("/v1/models/a%00b", &path, &reason), STATUS_ENAME);
+	for (int byte = 1; byte < 256; byte++) {
 		snprintf(text, sizeof text, "/v1/models/%%%02x", (unsigned int)byte);
 		ck_assert_int_eq(web_path_parse(text, &path, &reason), 0);
 		ck_assert_uint_eq(path.model_bytes, 1);

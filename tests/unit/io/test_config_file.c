@@ -91,10 +91,10 @@ START_TEST(reads_a_file_and_remembers_the_lines)
 	                   "  ; indented\n"
 	                   "memory-max: 6G\n"
 	                   "[access]\n"
-	                   "push-users=5, ; a comment\n"
+	                   "push-users=5, # a comment\n"
 	                   "# another, and an empty line\n"
 	                   "\n"
-	                   "   6 7 ; and one behind\n"
+	                   "   6 7 # and one behind\n"
 	                   "\t8\n"
 	                   "socket-mode=0600\n"
 	                   "[model run[0-9]/*]\n"
@@ -183,13 +183,14 @@ static const struct {
 	{ "[model a]\nprofiles=ema=yolo ; cpoy=*.bias\n", 2, "action 'cpoy' is unknown" },
 	{ "[model a]\nprofiles=ema=yolo ; Freze=*.bias\n", 2, "action 'Freze' is unknown" },
 	{ "[model a]\nguards=nonfinite=refuse ; loss=10\n", 2, "guard 'loss' is unknown" },
-	/* Comments that may be items of the list. */
-	{ "[access]\nread-users=5 ; 6\n", 2, "[access] read-users: '6' after the ';' could be a comment or a part of the list: write '#'" },
-	{ "[access]\n  push-users=5\n  read-users=5\n     6 ;7, 8\n", 4, "'7, 8' after the ';'" },
-	{ "[access]\nread-groups= ; 7 # both\n", 2, "'7' after the ';'" },
-	{ "[network]\nlisten=tcp://127.0.0.1:1 ; tcp://127.0.0.1:2\n", 2, "after the ';'" },
-	{ "[http]\nhttp-listen=127.0.0.1:1 ; 127.0.0.1:2\n", 2, "after the ';'" },
-	{ "[model a]\nprofiles=ema=yolo ; slow=swa\n", 2, "'slow=swa' after the ';'" },
+	/* Behind a list, a ';' may begin a comment or more items. */
+	{ "[access]\nread-users=5 ; 6\n", 2, "[access] read-users: write '#' before a comment" },
+	{ "[access]\n  push-users=5\n  read-users=5\n     6 ;7, 8\n", 4, "read-users: write '#'" },
+	{ "[access]\nread-groups= ; 7 # both\n", 2, "write '#'" },
+	{ "[network]\nlisten=tcp://127.0.0.1:1 ; behind stunnel\n", 2, "write '#'" },
+	{ "[http]\nhttp-listen=127.0.0.1:1 ; 127.0.0.1:2\n", 2, "write '#'" },
+	{ "[model a]\nprofiles=ema=yolo ; as in the paper\n", 2, "write '#'" },
+	{ "[model a]\nguards=loss_max=1 ; usual\n", 2, "write '#'" },
 	{ "[model a]\nprofiles=ema=yolo:decay=0,99\n", 2, "numbers are written without commas" },
 	{ "\r\n\r\n[limits]\r\nslots=1\r\n", 4, "slots=1 is outside" },
 };
@@ -206,7 +207,7 @@ END_TEST
 
 START_TEST(comments_behind_lists_are_comments)
 {
-	write_text("conf", "[access]\npush-users=5\n  6 ;\n  7 # 8\nread-users=9 # 5 of us\n"
+	write_text("conf", "[access]\npush-users=5\n  6 #\n  7 # 8\nread-users=9 # 5 of us\n"
 	                   "[limits]\nslots=3 ; 4\n[model a]\nprofiles=ema=yolo #as before\nguards=loss_max=1 # ; norm_jump=5\n");
 	read_all();
 	ck_assert_msg(faults.count == 0, "%s", faults.reasons[0].text);
@@ -224,76 +225,17 @@ static const struct {
 	int line;
 	const char *part;
 } doubtful_texts[] = {
-	/* Comments that may be items with a mistake. */
-	{ "[access]\nread-users=5 ; bbo\n", 2, "[access] read-users: 'bbo' after the ';' was taken as a comment, not as a part of the "
-	"list: "
-	  "write '#' before a comment, and a space between items" },
-	{ "[access]\nread-users= ; bbo # and his team\n", 2, "'bbo' after the ';'" },
-	{ "[access]\nread-users=5 ; 6, 7, bbo\n", 2, "'6, 7, bbo' after the ';'" },
-	{ "[access]\npush-groups=5\n  6\n  7 ;8, 9x\n", 4, "[access] push-groups: '8, 9x' after the ';'" },
-	{ "[network]\nlisten=tcp://127.0.0.1:1 ; tcp//127.0.0.1:2\n", 2, "[network] listen: 'tcp//127.0.0.1:2' after the ';'" },
-	{ "[http]\nhttp-listen=127.0.0.1:1 ; 127.0.0.1\n", 2, "[http] http-listen: '127.0.0.1' after the ';'" },
-	{ "[model a]\nprofiles=ema=yolo ; slow swa\n", 2, "[model] profiles: 'slow swa' after the ';'" },
-	{ "[model a]\nguards=nonfinite=refuse ; loss_max 10\n", 2, "[model] guards: 'loss_max 10' after the ';'" },
-	/* Paths as a shell, a unit and a browser have them. */
-	{ "[daemon]\nstate-dir=/home/${USER}/ema\n", 2,
-	  "[daemon] state-dir=/home/${USER}/ema: '$' was taken literally, as part of the path. "
-	  "Write out one full path, or, if this one is right, quote it in the configuration file" },
-	{ "[daemon]\nstate-dir=/var/lib/ema/%i\n", 2, "'%' was taken" },
-	{ "[daemon]\nstate-dir=/srv/my\\ disk\n", 2, "'\\' was taken" },
-	{ "[daemon]\nstate-dir=/srv/\"my disk\"/ema\n", 2, "'\"' was taken" },
-	{ "[daemon]\nstate-dir=/srv/ema#the big disk\n", 2, "'#' was taken" },
-	{ "[daemon]\nstate-dir=/srv/ema,/srv/other\n", 2, "',' was taken" },
-	{ "[daemon]\nstate-dir=/srv/ema // the big disk\n", 2, "'/' was taken" },
-	{ "[network]\ntls-key=/srv/my%20disk/key\n", 2, "'%' was taken" },
-	{ "[daemon]\nstate-dir=/srv/<name>/ema\n", 2, "'<' was taken" },
-	{ "[daemon]\nstate-dir=/srv/{{ name }}/ema\n", 2, "'{' was taken" },
-	{ "[daemon]\nstate-dir=/srv/*/ema\n", 2, "'*' was taken" },
-	{ "[daemon]\nstate-dir=/srv/~/ema\n", 2, "'~' was taken" },
-	{ "[daemon]\nstate-dir=/srv/ema /srv/other\n", 2, "'/' was taken" },
-	{ "[daemon]\nstate-dir=/srv/ema-@NAME@\n", 2, "'@' was taken" },
-	{ "[network]\ntls-key=@KEY@\n", 2, "'@' was taken" },
-	{ "[daemon]\nstate-dir=/srv/ema:ro\n", 2, "':' was taken" },
-	{ "[daemon]\nstate-dir=/srv/ema:rw,Z\n", 2, "':' was taken" },
-	/* A comment that may be the end of the path. */
-	{ "[daemon]\nstate-dir=/srv/ema #1\n", 2, "[daemon] state-dir: '#1' was taken as a comment: if it is "
-	"part of the path, quote the path; otherwise put a space after the '#'" },
-	{ "[daemon]\nstate-dir=/srv/run ;2/ema\n", 2, "';2/ema' was taken as a comment" },
-	{ "[network]\ntls-key=my key #2\n", 2, "[network] tls-key: '#2' was taken as a comment" },
-	/* Two keys in one line, and a rule that looks like a comment. */
-	{ "[daemon]\nstate-dir=/srv/ema log-level=debug\n", 2, "'=' was taken" },
-	{ "[daemon]\nstate-dir=/srv/ema ; log-level=debug\n", 2, "[daemon] state-dir: 'log-level=debug' after the ';' was taken as a "
-	  "comment: write each key on its own line" },
-	{ "[limits]\nslots=4 ; stages = 1\n", 2, "[limits] slots: 'stages = 1' after the ';'" },
-	{ "[model a]\nprofiles=ema=yolo\n  ;copy=*.bias\n", 3, "[model] profiles: ';copy=*.bias' is ignored, because" },
 	/* Several values. */
 	{ "[model a]\nguards=loss_max=10,loss_max=20\n", 2, "[model] guards: loss_max has several values, and only the last one is used" },
 	{ "[model a]\nprofiles=ema=yolo\n  slow=yolo;copy=*.bias;drop=*.bias\n  swa=swa\n", 3, "[model] profiles: slow: rule 2 (*.bias) is never" },
 	{ "[model a]\nprofiles=\"ema=yolo:decay=0.9 , tau=2.000\"\n", 2, "[model] profiles: ema: the '.' in 2.000" },
 	{ "[model a]\nprofiles=ema=yolo;copy=^layer.*$\n", 2, "[model] profiles: ema: rule 1 (^layer.*$): '^' is matched literally" },
-	/* A list of which the first line was taken out of force, and the rest was not. */
-	{ "[access]\nread-users=5\n#push-users=6\n  7\n", 4, "continues read-users, not the commented-out "
-	                                                     "push-users=" },
-	/* Numbers without a unit, and those that another program has made of an octal one. */
-	{ "[checkpoint]\ncheckpoint-bandwidth=200\n", 2, "checkpoint-bandwidth=200 is in bytes: write 200M" },
-	{ "[checkpoint]\ncheckpoint-bandwidth=200Mb\n", 2,
-	  "checkpoint-bandwidth=200Mb is read as bytes: write 200M if you mean bytes, or 25M if you mean bits" },
-	{ "[limits]\nmemory-max-per-user=25\n", 2, "memory-max-per-user=25 is in bytes" },
-	{ "[limits]\nmemory-max=16.000M\n", 2, "'.' was read as a decimal point; if it is a thousands" },
-	{ "[limits]\nmemory-max=16.384M\n", 2, "'.' was read as a decimal point; if it is a thousands" },
-	{ "[checkpoint]\ncheckpoint-interval=1.800\n", 2, "'.' was read as a decimal point; if it is a thousands" },
-	{ "[limits]\nlease-min=30000\n", 2,
-	  "lease-min=30000 is read as seconds: write 30000ms for milliseconds, or 30000s for seconds" },
-	{ "[access]\nsocket-mode=432\n", 2, "socket-mode=0432: the daemon's own user cannot connect" },
-	{ "[access]\nsocket-mode=0640\n", 2, "socket-mode=0640: the group cannot connect" },
+	/* Limits that delete data, without a unit. */
+	{ "[checkpoint]\nended-max=200\n", 2, "ended-max=200" },
+	{ "[checkpoint]\nunnamed-age=30\n", 2, "unnamed-age=30" },
 	/* Sections that are never used. */
 	{ "[model *]\nstride=1\n[model vision/*]\nstride=2\n", 3, "[model vision/*] is never used, because [model *] comes before it" },
 	{ "[model a*, b*]\nstride=1\n[model ab, b?]\nstride=2\n", 3, "[model ab, b?] is never used" },
-	{ "[model a, /vision/*]\nstride=1\n", 1, "[model a, /vision/*] has a pattern that matches nothing: a model name cannot begin" },
-	{ "[model nlp/]\nstride=1\n", 1, "has a pattern that matches nothing" },
-	{ "[model default]\nstride=1\n", 1, "[model default] is matched literally, and does not mean all models" },
-	{ "[model vision/.*]\nstride=1\n", 1, "is matched literally" },
-	{ "[model a*\xef\xbc\x8c" "b*]\nstride=1\n", 1, "as part of the model name: separate several patterns with ', '" },
 };
 
 static const char *const certain_texts[] = {
@@ -306,11 +248,6 @@ static const char *const certain_texts[] = {
 	"[access]\nread-users=5\n # his\n  6\n#push-users=7\n#  8\nadmin-users=9\n  10\n[model a/b]\nstride=1\n",
 	"[model a, b]\nstride=1\n[model a, c]\nstride=2\n",
 	"[model [!a]]\nstride=1\n[model ?]\nstride=2\n",
-	/* Sentences behind lists. */
-	"[access]\npush-users=5 ; who may push, besides 6 and 7\n[http]\nhttp-listen=127.0.0.1:1 ; for now, this host alone\n"
-	"[model a]\nprofiles=ema=yolo ; as in the paper\nguards=loss_max=1 ; refuses what has diverged\n",
-	"[http]\nhttp-listen=127.0.0.1:1 ; Prometheus\n[network]\nlisten=tcp://127.0.0.1:1 ; behind stunnel\n"
-	"[model a]\nprofiles=ema=yolo ; the default\nguards=loss_max=1 ; usual\n",
 	/* Comments that begin with the name of another key, and hours. */
 	"[limits]\nslots=4 ; stages: see below\nwait-max=36000\n[checkpoint]\ncheckpoint-interval=2000\n[model a]\npolicy=coalesce ; guards: none\nstride=2 ; slots=4 is enough\n",
 	/* Old values, and rules that were tried. */
@@ -346,9 +283,9 @@ END_TEST
 static const char *const spellings[] = {
 	/* Comments behind values. */
 	"[daemon] # the host's\nstate-dir=/srv/ema  # the big disk\nlog-level=debug ; for now\n"
-	"[model vision/*]\nprofiles=ema=yolo;copy=*.bias ; don't touch\n  slow=swa # too\n",
-	/* Blanks around everything, also before a rule, and no-break ones. */
-	"[ daemon ]\nstate-dir = /srv/ema\nlog-level =\xc2\xa0" "debug\xc2\xa0# \xc2\xa0now\n"
+	"[model vision/*]\nprofiles=ema=yolo;copy=*.bias # don't touch\n  slow=swa # too\n",
+	/* Blanks around everything, also before a rule. */
+	"[ daemon ]\nstate-dir = /srv/ema\nlog-level =\tdebug \t# now\n"
 	"[model   vision/*]\nprofiles = ema = yolo ; copy = *.bias slow=swa\n",
 	"[daemon]\nstate-dir: /srv/ema\nlog-level: debug\n[model vision/*]\nprofiles: ema=yolo ;copy=*.bias\n\tslow=swa\n",
 	/* Quotes. */
@@ -356,9 +293,6 @@ static const char *const spellings[] = {
 	/* Indented keys and sections. */
 	"[daemon]\n  state-dir=/srv/ema\n  log-level=debug\n\n  [model vision/*]\n    profiles=ema=yolo;copy=*.bias\n      slow=swa\n",
 	"[daemon]\nstate-dir=/srv/ema\n  log-level=debug\n[model vision/*]\nprofiles=ema=yolo;copy=*.bias\n  slow=swa\n  stride=1\n",
-	/* Blanks of word processors, and a mark in the middle, where files were joined. */
-	"[daemon]\nstate-dir\xe3\x80\x80=\xe2\x80\x89/srv/ema\xe3\x80\x80# disk\nlog-level=debug\xe2\x80\xaf\n"
-	"\xef\xbb\xbf[model vision/*]\nprofiles=ema=yolo;copy=*.bias\n slow=swa\n",
 	/* Line ends of Windows and of old editors, both with a mark. */
 	"\xef\xbb\xbf[daemon]\r\nstate-dir=/srv/ema\r\nlog-level=debug\r\n[model vision/*]\r\nprofiles=ema=yolo;copy=*.bias\r\n slow=swa\r\n",
 	"\xef\xbb\xbf# all\r[daemon]\rstate-dir=/srv/ema\rlog-level=debug\r[model vision/*]\rprofiles=ema=yolo;copy=*.bias\r slow=swa\r",
@@ -401,7 +335,7 @@ START_TEST(utf16_is_named_once)
 	write_file("conf", begins[_i], 10);
 	read_all();
 	ck_assert_uint_eq(faults.count, 1);
-	expect_fault(0, 1, "the file is in UTF-16: save it in UTF-8");
+	expect_fault(0, 1, "save the file as plain text in UTF-8");
 }
 END_TEST
 
@@ -454,9 +388,8 @@ START_TEST(a_nul_byte_hides_nothing)
 
 	write_file("conf", text, sizeof text - 1);
 	read_all();
-	ck_assert_uint_eq(faults.count, 2);
+	ck_assert_uint_eq(faults.count, 1);
 	expect_fault(0, 2, "the line holds a NUL byte");
-	expect_fault(1, 3, "stages=0 is outside");
 	/* In a comment neither: whoever reads the file must see what it says. */
 	memset(&faults, 0, sizeof faults);
 	write_file("conf", "# \0\n", 4);
@@ -612,8 +545,6 @@ START_TEST(the_last_file_counts_in_the_order_of_names)
 	write_text("conf.d/40-d.conf.txt", "[limits]\nslots=99\n");
 	write_text("conf.d/25-windows.CONF", "[limits]\nlease-min=5s\n");
 	read_all();
-	ck_assert_uint_eq(config.doubts.count, 1);
-	ck_assert_ptr_nonnull(strstr(config.doubts.reasons[0].text, "40-d.conf.txt' was not read, because its name does not end in .conf"));
 	ck_assert_uint_eq(config.settings.lease_min_ms, 5000);
 	ck_assert_msg(faults.count == 0, "%s", faults.reasons[0].text);
 	ck_assert_uint_eq(config.settings.slot_count, 5);

@@ -520,22 +520,6 @@ START_TEST(the_state_directory_itself_may_be_a_link)
 }
 END_TEST
 
-START_TEST(two_daemons_do_not_write_into_one_state_directory)
-{
-	struct store_job job;
-	int fd;
-
-	directory_plant("");
-	fd = open(state_dir, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
-	ck_assert_int_eq(flock(fd, LOCK_EX), 0);
-	job_init(&job, "a/b", 10);
-	ck_assert_int_eq(job_run(&job), -EBUSY);
-	ck_assert_ptr_nonnull(strstr(job.snapshots.items[0].reason.text, "another emad"));
-	close(fd);
-	ck_assert_int_eq(write_step("a/b", 10), 0);
-}
-END_TEST
-
 static struct {
 	int error, count;
 } guard;
@@ -793,7 +777,6 @@ int main(void)
 	tcase_add_test(tcase, a_planted_temporary_link_is_not_followed);
 	tcase_add_test(tcase, a_directory_of_somebody_else_is_refused);
 	tcase_add_test(tcase, the_state_directory_itself_may_be_a_link);
-	tcase_add_test(tcase, two_daemons_do_not_write_into_one_state_directory);
 	tcase_add_test(tcase, every_job_asks_whose_the_state_directory_is);
 	tcase_add_test(tcase, what_is_under_way_is_finished_and_nothing_new_begins);
 	tcase_add_test(tcase, where_all_wait_several_models_are_written_at_once_and_each_in_its_order);

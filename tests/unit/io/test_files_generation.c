@@ -348,12 +348,14 @@ START_TEST(another_average_of_the_same_name_moves_the_old_one_aside)
 }
 END_TEST
 
-/* A job locks the state directory when it has opened it. Puts another directory in its place. */
-static int mount_over(int fd, int operation)
+/* Puts another directory in the place of the state directory when a job has opened that. */
+static int mount_over(const char *path, int flags)
 {
+	const int fd = files_system.open(path, flags);
+
 	snprintf(command, sizeof command, "R=%s; test ! -d $R.late || { mv $R $R.hidden && mv $R.late $R; }", root);
 	ck_assert_int_eq(system(command), 0);
-	return files_system.flock(fd, operation);
+	return fd;
 }
 
 START_TEST(an_average_is_archived_where_the_job_began_whatever_is_mounted_over_it)
@@ -365,7 +367,7 @@ START_TEST(an_average_is_archived_where_the_job_began_whatever_is_mounted_over_i
 	write_whole(1);
 	snprintf(command, sizeof command, "R=%s; mv $R $R.late && mkdir $R", root);
 	ck_assert_int_eq(system(command), 0);
-	calls.flock = mount_over;
+	calls.open = mount_over;
 	mounted.calls = &calls;
 	job->snapshots.run.id = average_id + (1 << 16);
 	files_job_run(&mounted, job);

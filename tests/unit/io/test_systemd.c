@@ -122,9 +122,9 @@ START_TEST(a_descriptor_is_stored_and_removed_by_its_name)
 	listened();
 	ck_assert_int_eq(heard_count, 6);
 	ck_assert_str_eq(heard[2].text, "FDSTOREREMOVE=1\nFDNAME=probe");
-	ck_assert_str_eq(heard[3].text, "FDSTORE=1\nFDNAME=emad-0123456789abcdef");
+	ck_assert_str_eq(heard[3].text, "FDSTORE=1\nFDNAME=0123456789abcdef");
 	ck_assert_uint_eq(heard[3].inode, facts.st_ino);
-	ck_assert_str_eq(heard[4].text, "FDSTOREREMOVE=1\nFDNAME=emad-0123456789abcdef");
+	ck_assert_str_eq(heard[4].text, "FDSTOREREMOVE=1\nFDNAME=0123456789abcdef");
 	/* Whoever has answered it has let go of the descriptor before. */
 	ck_assert_str_eq(heard[5].text, "BARRIER=1");
 	close(fd);

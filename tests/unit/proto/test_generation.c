@@ -152,15 +152,15 @@ END_TEST
 START_TEST(a_manifest_with_a_right_checksum_is_not_believed_either)
 {
 	static const char *const bad[] = {
-		"{\"a\":1", "[\"a\"", "{", "", "{\"model\":\"../x\",\"version\":1,\"step\":1,\"updates\":1,\"published_us\":1",
-		"{\"model\":\"x\",\"version\":1.5,\"step\":1,\"updates\":1,\"published_us\":1",
-		"{\"model\":\"x\",\"version\":\"1\",\"step\":1,\"updates\":1,\"published_us\":1",
-		"{\"model\":\"x\",\"version\":1,\"step\":1,\"updates\":1,\"published_us\":1,\"files\":[]",
-		"{\"model\":\"x\",\"version\":1,\"step\":1,\"updates\":1,\"published_us\":1,\"files\":[{\"profile\":\"../e\","
+		"{\"format\":1", "[\"a\"", "{", "", "{\"format\":1,\"model\":\"../x\",\"version\":1,\"step\":1,\"updates\":1,\"published_us\":1",
+		"{\"format\":1,\"model\":\"x\",\"version\":1.5,\"step\":1,\"updates\":1,\"published_us\":1",
+		"{\"format\":1,\"model\":\"x\",\"version\":\"1\",\"step\":1,\"updates\":1,\"published_us\":1",
+		"{\"format\":1,\"model\":\"x\",\"version\":1,\"step\":1,\"updates\":1,\"published_us\":1,\"files\":[]",
+		"{\"format\":1,\"model\":\"x\",\"version\":1,\"step\":1,\"updates\":1,\"published_us\":1,\"files\":[{\"profile\":\"../e\","
 		"\"bytes\":1,\"xxh3\":\"0123456789abcdef\"}]",
-		"{\"model\":\"x\",\"version\":1,\"step\":1,\"updates\":1,\"published_us\":1,\"x\":[",
-		"{\"model\":\"x\",\"version\":1,\"step\":1,\"updates\":1,\"published_us\":1,\"x\":",
-		"{\"model\":\"x\",\"version\":1,\"step\":1,\"updates\":1,\"published_us\":1,\"x\":\"",
+		"{\"format\":1,\"model\":\"x\",\"version\":1,\"step\":1,\"updates\":1,\"published_us\":1,\"x\":[",
+		"{\"format\":1,\"model\":\"x\",\"version\":1,\"step\":1,\"updates\":1,\"published_us\":1,\"x\":",
+		"{\"format\":1,\"model\":\"x\",\"version\":1,\"step\":1,\"updates\":1,\"published_us\":1,\"x\":\"",
 	};
 
 	for (size_t i = 0; i < sizeof bad / sizeof bad[0]; i++) {

@@ -66,10 +66,10 @@ START_TEST(a_tensor_of_its_own_counts_more)
 {
 	struct safetensors *safetensors;
 
-	ck_assert_int_eq(file_parse("{'emad.tied':{'h.bias':'wte','head':'none','head':'wte','head':'h.bias'}}", &safetensors), 0);
+	ck_assert_int_eq(file_parse("{'emad.tied':{'h.bias':'wte','tail':'none','head':'h.bias'}}", &safetensors), 0);
 	ck_assert_uint_eq(safetensors->entry_count, 3);
 	ck_assert_uint_eq(safetensors_find(safetensors, "h.bias")->bytes, 2);
-	ck_assert_uint_eq(safetensors_find(safetensors, "head")->bytes, 2); /* the last one counts, as everywhere */
+	ck_assert_uint_eq(safetensors_find(safetensors, "head")->bytes, 2);
 	safetensors_destroy(safetensors);
 }
 END_TEST

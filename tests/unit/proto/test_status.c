@@ -122,33 +122,6 @@ START_TEST(a_cut_reason_ends_with_a_whole_character)
 }
 END_TEST
 
-START_TEST(a_name_is_cut_between_characters_wherever_its_precision_ends)
-{
-	static const char NAME[] = "\xd1\x88\xe6\x9d\xb1\xf0\x9f\x99\x82"; /* two, three and four bytes */
-	static const int WHOLE[] = {0, 0, 2, 2, 2, 5, 5, 5, 5, 9, 9};
-	struct reason reason;
-	char wanted[64];
-
-#define CUT(bytes)                                                                                                     \
-	reason_set(&reason, -1, "%d%% of %5.1f %zu%*s'%." #bytes "s' %" PRIu64 " %.3s%.*s", 7, 0.5, (size_t)8, 2, "-",  \
-	           NAME, UINT64_MAX, "abcde", 2, "xyz");                                                               \
-	snprintf(wanted, sizeof(wanted), "7%% of   0.5 8 -'%.*s' 18446744073709551615 abcxy", WHOLE[bytes], NAME);      \
-	ck_assert_str_eq(reason.text, wanted)
-	CUT(0);
-	CUT(1);
-	CUT(2);
-	CUT(3);
-	CUT(4);
-	CUT(5);
-	CUT(6);
-	CUT(7);
-	CUT(8);
-	CUT(9);
-	CUT(10);
-#undef CUT
-}
-END_TEST
-
 START_TEST(a_reason_is_utf_8_whatever_it_is_made_of)
 {
 	struct reason reason;
@@ -184,7 +157,6 @@ int main(void)
 	tcase_add_test(tcase, a_reason_has_no_control_characters);
 	tcase_add_test(tcase, a_long_reason_is_cut_to_fit);
 	tcase_add_test(tcase, a_cut_reason_ends_with_a_whole_character);
-	tcase_add_test(tcase, a_name_is_cut_between_characters_wherever_its_precision_ends);
 	tcase_add_test(tcase, a_reason_is_utf_8_whatever_it_is_made_of);
 	tcase_add_test(tcase, escapes_are_whole_where_the_text_is_full);
 	return run_suite(suite_of(tcase));

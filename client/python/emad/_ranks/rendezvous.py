@@ -52,7 +52,7 @@ def store(is_marked: bool = False) -> Any:
     whole = _whole_store()
     if whole is None:
         return None
-    # The first launch has the keys of earlier releases, which other nodes of the job may run.
+    # The first launch has the keys of 0.8.0, which other nodes of the job may run.
     launch = 0 if is_marked else _launch()
     return torch.distributed.PrefixStore(f"emad/launch/{launch}" if launch else "emad", whole)
 

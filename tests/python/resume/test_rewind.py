@@ -26,18 +26,37 @@ def trained(client, name, steps, **choices):
             trainer.push(step, weights(1), wait=True)
 
 
+@pytest.mark.filterwarnings("ignore::emad.ResumeWarning")
+@pytest.mark.parametrize("start_step", [None, 3])
+@pytest.mark.parametrize(
+    ("advice", "outcome"),
+    [({"resume": "never"}, "applied"), ({"rewind": "back"}, "applied"), ({"resume": "auto"}, "duplicate")],
+)
+def test_a_first_push_that_would_be_ignored_raises_and_its_advice_works(client, name, start_step, advice, outcome):
+    trained(client, name, 3)
+    client.checkpoint(name)
+    with client.trainer(name, weights(0), profiles=HALF) as trainer:
+        assert trainer.push(4, weights(1), wait=True).outcome == "applied"
+    with client.trainer(name, weights(0), profiles=HALF, start_step=start_step) as trainer:
+        for push in (trainer.push, trainer.push_begin):
+            with pytest.raises(emad.ExistsError, match="{}={!r}".format(*next(iter(advice.items())))):
+                push(4, weights(9))
+    with client.trainer(name, weights(0), profiles=HALF, start_step=start_step, **advice) as trainer:
+        assert trainer.push(4, weights(9), wait=True).outcome == outcome
+
+
 def test_an_ignored_push_warns_once(client, name):
     trained(client, name, 4)
-    with client.trainer(name, weights(0), profiles=HALF) as trainer, pytest.warns(Warning) as caught:
+    with client.trainer(name, weights(0), profiles=HALF, resume="auto") as trainer, pytest.warns(Warning) as caught:
         for step in range(1, 6):
             trainer.push(step, weights(9), wait=True)
         trainer.flush()
     assert [warning.category for warning in caught] == [emad.ResumeWarning]
 
 
-def test_steps_that_are_averaged_already_are_stale_unless_something_is_said(client, name):
+def test_steps_that_are_averaged_already_are_stale_after_a_resume(client, name):
     trained(client, name, 4)
-    with client.trainer(name, weights(0), profiles=HALF, start_step=2) as trainer:
+    with client.trainer(name, weights(0), profiles=HALF, start_step=2, resume="auto") as trainer:
         assert trainer.last_step == 4
         with pytest.warns(
             RuntimeWarning, match="step 2 .*is ignored, because the EMA is already.*rewind='back'.*resume='never'"

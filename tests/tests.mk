@@ -152,8 +152,7 @@ lightning_jobs := share:$(subst $(space),:,$(patsubst %,tests/python/integration
 	callback_resume callbacks_zoo every_in_checkpoints lightning lightning_world))
 newest_jobs := share:$(subst $(space),:,$(patsubst %,tests/python/integrations/test_%.py,checkpoint_files peft trl)) \
 	$(callbacks_jobs) $(classes_jobs) $(stacks_jobs)
-every_jobs := $(foreach k,one_process several_ranks,share:$(resume_matrix):tests/python/integrations/test_callback_resume.py:-k:$(k)) \
-	share:tests/python/integrations/test_examples_auto_every.py:-m:long
+every_jobs := $(foreach k,one_process several_ranks,share:$(resume_matrix):tests/python/integrations/test_callback_resume.py:-k:$(k))
 long_integrations_jobs := $(patsubst %,share:%:-m:long, \
 	$(filter-out $(cuda_files),$(shell grep -l 'pytest\.mark\.long\b' tests/python/integrations/test_*.py)))
 # The tests of pushes, views and the network, which check-asan runs.
@@ -274,7 +273,7 @@ check-long: ## Long tests: the longest tests of the Python package, which `make 
 	$(call run_with_python,long)
 	+@PYTHON=$$(tests/setup.sh frameworks) && export PYTHON && $(inner) tests-run SUITES=long_integrations
 	+@PYTHON=$$(tests/setup.sh frameworks) && export PYTHON && EMAD_TEST_LIGHTNING=pytorch_lightning $(inner) tests-run SUITES=lightning
-check-every: ## Long tests: the resume matrix, both callbacks and the guides' examples, with every="auto" forced to 4 and to 13
+check-every: ## Long tests: the resume matrix and both callbacks, with every="auto" forced to 4 and to 13
 	$(call set_up)
 	+@PYTHON=$$(tests/setup.sh frameworks) && export PYTHON && EMAD_TEST_EVERY=4 $(inner) tests-run SUITES=every
 	+@PYTHON=$$(tests/setup.sh frameworks) && export PYTHON && EMAD_TEST_EVERY=13 $(inner) tests-run SUITES=every
@@ -285,7 +284,7 @@ check-faults: ## Long tests: every allocation of a start fails, every bit of a c
 check-preemption: ## Long tests: LIVES (300) random jobs on several nodes are killed and requeued; half an hour
 	$(call set_up)
 	$(call run_with_python,preemption,EMAD_TEST_LIVES=0:$(LIVES))
-check-gpu-jobs: ## Long tests: GPU_JOBS (300) random jobs on two ranks of a simulated device, with default options; half an hour
+check-gpu-jobs: ## Long tests: GPU_JOBS (300) random jobs on two ranks of a simulated device; half an hour
 	$(call set_up)
 	+@PYTHON=$$(tests/setup.sh frameworks) && export PYTHON && EMAD_TEST_JOBS=0:$(GPU_JOBS) $(inner) tests-run SUITES=random_gpu
 check-mounts: ## Long tests: runs on two nodes, and the file commands, on a mount that behaves like NFS; needs root

@@ -126,12 +126,15 @@ def averages(daemon: Daemon, device: torch.device) -> Iterator[tuple[str, Callab
     def of_emad(training: Training, **options: Any) -> Any:
         return emad.torch.ModelEMA(training.model, decay=0.9999, resume="never", url=daemon.url, **options)
 
+    def overlapping(training: Training, **options: Any) -> Any:
+        return of_emad(training, optimizer=training.optimizer, non_blocking=True, **options)
+
     yield "none", lambda _: None
     yield "on the device", lambda training: InProcess(training, device)
     yield "on the CPU, blocking", lambda training: InProcess(training, "cpu")
-    yield "emad, optimizer=", lambda training: of_emad(training, optimizer=training.optimizer)
-    yield "emad, optimizer=, every=1", lambda training: of_emad(training, optimizer=training.optimizer, every=1)
-    yield "emad, every=1", lambda training: of_emad(training, every=1)
+    yield "emad", lambda training: of_emad(training, optimizer=training.optimizer)
+    yield "emad, non_blocking=True", overlapping
+    yield 'emad, non_blocking=True, every="auto"', lambda training: overlapping(training, every="auto")
 
 
 def step_ms(training: Training, average: Any, seconds: float, *, reads_loss: bool, steps: int = 3) -> float:
@@ -158,6 +161,7 @@ def wrong_count(training: Training, daemon: Daemon) -> int:
         training.model,
         schedule="constant:decay=0",
         optimizer=training.optimizer,
+        non_blocking=True,
         name="checked",
         url=daemon.url,
         resume="never",

@@ -116,11 +116,14 @@ def threads(wanted: int) -> Iterator[None]:
         torch.set_num_threads(count)
 
 
-def whole_steps(daemon: Daemon, width: int, batch: int, round_count: int, goals: dict[str, Goal | None]) -> list[Row]:
+def whole_steps(
+    daemon: Daemon, width: int, batch: int, round_count: int, goals: dict[str, Goal | None], non_blocking: bool = False
+) -> list[Row]:
     """A row for each of the peers in `goals`."""
     averaged, trainings = Training(width, batch), {peer: Training(width, batch) for peer in goals}
     updates = {peer: PEERS[peer](training) for peer, training in trainings.items()}
-    with emad.torch.ModelEMA(averaged.model, optimizer=averaged.optimizer, client=daemon.client) as ema:
+    optimizer, client = averaged.optimizer, daemon.client
+    with emad.torch.ModelEMA(averaged.model, optimizer=optimizer, non_blocking=non_blocking, client=client) as ema:
 
         def measure() -> dict[str, tuple[float, float]]:
             found = {peer: steps_measure(daemon, trainings[peer], updates[peer], lambda: None) for peer in goals}
@@ -132,7 +135,7 @@ def whole_steps(daemon: Daemon, width: int, batch: int, round_count: int, goals:
     count = sum(parameter.numel() for parameter in averaged.model.parameters())
     title = (
         f"{'one core' if 'no EMA' in goals else 'all cores'} training, {count / 1e6:.0f} M parameters, batch of {batch}"
-    )
+    ) + ", non_blocking=True" * non_blocking
     taken, used = zip(*(one["emad"] for one in measured))
     found = []
     for peer, goal in goals.items():
@@ -146,9 +149,9 @@ def rows(quick: bool) -> list[Row]:
     sizes = ((256, 64),) if quick else SIZES
     with Daemon() as daemon, freed_memory_kept():
         with threads(1):
-            found = whole_steps(
-                daemon, *sizes[0], 2 if quick else 31, {"foreach": GOAL_ONE_CORE, "no EMA": AIM_ONE_CORE}
-            )
+            count, goals = 2 if quick else 31, {"foreach": GOAL_ONE_CORE, "no EMA": AIM_ONE_CORE}
+            found = whole_steps(daemon, *sizes[0], count, {**goals, "no EMA": None})
+            found += whole_steps(daemon, *sizes[0], count, goals, non_blocking=True)
         round_count = 2 if quick else 31
         found += whole_steps(daemon, *sizes[0], round_count, {"foreach": GOALS_ALL_CORES[0], FLOOR: None})
         found.append(floor(sizes[0][0], round_count, found[-1]))

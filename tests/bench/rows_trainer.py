@@ -125,7 +125,7 @@ def synchronous(subject: Subject, daemon: Daemon, round_count: int) -> Row:
 def asynchronous(subject: Subject, daemon: Daemon, round_count: int, span: float, goal: Goal) -> List[Row]:
     yolo, foreach, alone, steps = [], [], [], []
     with emad.torch.ModelEMA(
-        subject.model, name="asynchronous", optimizer=subject.optimizer, client=daemon.client
+        subject.model, name="asynchronous", optimizer=subject.optimizer, non_blocking=True, client=daemon.client
     ) as ema:
         daemon.wait_quiet()
         step_measure(subject, ema, span)

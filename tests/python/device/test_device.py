@@ -99,6 +99,21 @@ def test_little_device_memory_is_enough(device, client, name, device_buffer, kno
             assert wrong_tensors(ema, wanted) == []
 
 
+@pytest.mark.parametrize("device_buffer", ["auto", 900, 0])
+@pytest.mark.parametrize("spoil", [load_zeros, write_behind_pytorch])
+def test_without_the_promise_any_write_may_follow_an_update(device, client, name, device_buffer, spoil):
+    training = Training()
+    options = {"optimizer": training.optimizer, "non_blocking": False, "device_buffer": device_buffer}
+    with snapshots_of(training, client, name, **options) as ema:
+        for _ in range(3):
+            with device.downloads_held(), device.host_never_waits():
+                training.step()
+                wanted = training.state()
+                ema.update(training.model)
+                spoil(training)
+            assert wrong_tensors(ema, wanted) == []
+
+
 @not_real
 def test_what_is_changed_too_early_is_left_out(device, client, name):
     """Without room for a copy on the device the weights must stay until the optimizer's next step."""

@@ -42,7 +42,7 @@ def copies_need(steps):
 
 
 def new_ema(model, name, **options):
-    return emad.torch.ModelEMA(model, decay=0.999, name=name, **options)
+    return emad.torch.ModelEMA(model, decay=0.999, every="auto", name=name, **options)
 
 
 def replica(place=DEVICE):
@@ -114,7 +114,7 @@ def only_rank_0_loads(rank):
 
 def several_emas_are_updated_in_any_order(rank):
     model = replica()
-    emas = [new_ema(model, "slow"), emad.torch.ModelEMA(model, decay=0.99, name="fast")]
+    emas = [new_ema(model, "slow"), emad.torch.ModelEMA(model, decay=0.99, every="auto", name="fast")]
     for _ in range(PAST):
         for ema in emas[:: -1 if rank else 1]:
             ema.update(model)

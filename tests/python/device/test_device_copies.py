@@ -111,7 +111,7 @@ def test_tensors_of_any_layout_arrive_in_pieces(device, client, name, small_piec
 
 
 @pytest.mark.long
-def test_device_memory_is_bounded_with_an_optimizer_and_freed_by_close(device, client, name):
+def test_device_memory_is_bounded_with_the_promise_and_freed_by_close(device, client, name):
     training = training_of(torch.ones(3, 12 * MIB), torch.ones(MIB))  # 148 MiB
     gc.collect()
     gc.disable()
@@ -130,8 +130,8 @@ def test_device_memory_is_bounded_with_an_optimizer_and_freed_by_close(device, c
         ema.close()
         assert memory.now() == 0
         with snapshots_of(training, client, name) as ema:
-            assert memory.now() >= 148 * MIB
-            assert "optimizer=" in ema.report
+            ema.update(training.model)
+            assert memory.now() < MIB < 148 * MIB <= memory.peak()
         assert memory.now() == 0
     finally:
         gc.enable()
@@ -245,7 +245,7 @@ def test_another_write_brings_one_warning_and_the_full_copy(device, client, name
                 training.model[3].add_(1)
                 torch.accelerator.current_stream().synchronize()  # it would never end if the device waited for the copy
             assert wrong_tensors(ema, wanted) == [], turn  # at first the snapshot of the start, which is the same
-        assert memory.now() >= 4096
+        assert memory.peak() >= 4096
     assert [issubclass(warning.category, emad.EmadWarning) for warning in caught] == [True]
 
 

@@ -94,7 +94,7 @@ def train(ema, model, steps):
 )
 def test_auto_is_chosen_once_and_logged(device, client, name, needs_three, caplog, place, options, chosen):
     model = torch.nn.Linear(4, 4).to(place)
-    with emad.torch.ModelEMA(model, name=name, client=client, **options) as ema:
+    with emad.torch.ModelEMA(model, name=name, client=client, **{"every": "auto", **options}) as ema:
         train(ema, model, pace.TRIAL_UPDATES - 1)
         assert ema.every == 1
         train(ema, model, 30)
@@ -102,12 +102,22 @@ def test_auto_is_chosen_once_and_logged(device, client, name, needs_three, caplo
     assert len([record for record in caplog.records if f"every={chosen} " in record.getMessage()]) == (chosen > 1)
 
 
+def test_by_default_slow_copies_do_not_change_the_ema(device, client, name, needs_three):
+    model, states = torch.nn.Linear(4, 4).to(DEVICE), []
+    for options in ({}, {"every": 1}):
+        torch.nn.init.zeros_(model.weight)
+        with emad.torch.ModelEMA(model, name=f"{name}-{len(states)}", client=client, **options) as ema:
+            train(ema, model, 47)
+            states.append(ema.state_dict()["ema"])
+    assert devices.differences(*states) == []
+
+
 @pytest.mark.long
 def test_the_trial_notices_a_slow_daemon(device, own_daemon, name):
     model = torch.nn.Linear(4, 4).to(DEVICE)
     with (
         emad.Client(own_daemon.url, timeout=WAIT_SECONDS) as client,
-        emad.torch.ModelEMA(model, name=name, client=client) as ema,
+        emad.torch.ModelEMA(model, name=name, client=client, every="auto") as ema,
     ):
         for _ in range(pace.TRIAL_UPDATES // 3):
             own_daemon.process.send_signal(signal.SIGSTOP)
@@ -121,14 +131,14 @@ def test_the_trial_notices_a_slow_daemon(device, own_daemon, name):
 
 def test_a_resume_keeps_the_choice_and_is_exact(device, client, name, needs_three, monkeypatch):
     model, other = (torch.nn.Linear(4, 4).to(DEVICE) for _ in range(2))
-    with emad.torch.ModelEMA(model, name=name, client=client) as ema:
+    with emad.torch.ModelEMA(model, name=name, client=client, every="auto") as ema:
         train(ema, model, 30)
         state = ema.state_dict()
         other.load_state_dict(model.state_dict())
         train(ema, model, 30)
         wanted = ema.state_dict()["ema"]
     monkeypatch.setattr(pace.Trial, "finding", lambda _: None)  # on a faster host
-    with emad.torch.ModelEMA(other, name=f"{name}-resumed", client=client) as ema:
+    with emad.torch.ModelEMA(other, name=f"{name}-resumed", client=client, every="auto") as ema:
         ema.load_state_dict(state)
         train(ema, other, 30)
         assert ema.every == 4
@@ -138,14 +148,14 @@ def test_a_resume_keeps_the_choice_and_is_exact(device, client, name, needs_thre
 def test_a_state_without_metadata_from_between_two_snapshots_keeps_the_scores(device, client, name, needs_three):
     """As after torch.distributed.checkpoint: the new job does not know that every="auto" had chosen 4."""
     model, other = (torch.nn.Linear(4, 4).to(DEVICE) for _ in range(2))
-    with emad.torch.ModelEMA(model, name=name, client=client) as ema:
+    with emad.torch.ModelEMA(model, name=name, client=client, every="auto") as ema:
         train(ema, model, 28)
         ema.score(accuracy=0.9)
         train(ema, model, 2)
         state = ema.state_dict()
         other.load_state_dict(model.state_dict())
         train(ema, model, 30)
-    with emad.torch.ModelEMA(other, name=name, client=client) as ema:
+    with emad.torch.ModelEMA(other, name=name, client=client, every="auto") as ema:
         ema.load_state_dict({"ema": dict(state["ema"]), "updates": state["updates"]})
         assert devices.differences(ema.state_dict()["ema"], state["ema"]) == []
     assert client.scores(name)["accuracy"]["best"]["step"] == 28
@@ -196,7 +206,8 @@ else:
 model = torch.nn.ModuleDict({str(rank * is_sharded): torch.nn.Linear(4, 4)}).to(devices.DEVICE)
 if not is_sharded:
     model = torch.nn.parallel.DistributedDataParallel(model)
-with emad.torch.ModelEMA(model, name=sys.argv[1], group=dist.group.WORLD if is_sharded else None, timeout=240) as ema:
+group = dist.group.WORLD if is_sharded else None
+with emad.torch.ModelEMA(model, name=sys.argv[1], group=group, every="auto", timeout=240) as ema:
     for _ in range(32):
         ema.update(model)
     ema.flush()

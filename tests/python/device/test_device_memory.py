@@ -131,7 +131,7 @@ class Usage:
 
 
 def averaging(case, model, optimizer, **options):
-    return case.make(getattr(emad.torch, case.name), model, optimizer=optimizer, **options)
+    return case.make(getattr(emad.torch, case.name), model, optimizer=optimizer, non_blocking=True, **options)
 
 
 @contextlib.contextmanager
@@ -207,6 +207,7 @@ def test_nothing_grows_in_twenty_rounds(device, client, name, tmp_path, unit, ca
 def test_a_resume_by_name_and_a_callback_s_checkpoint_take_no_copy(device, client, name, unit):
     model, optimizer = awkward_model(unit)
     options = {"name": name, "client": client, "optimizer": optimizer, "profiles": {"slow": "constant:decay=0.99"}}
+    options["non_blocking"] = True
     with Usage(device) as usage:
         for count in (1, 2):
             with CallbackEMA(model, **options) as ema:
@@ -234,10 +235,8 @@ def test_a_trainer_and_a_view_take_pieces_and_close_frees_the_pinned_memory(devi
 @pytest.mark.parametrize("kind", ["AveragedModel", "ModelEmaV3"])
 def test_a_module_that_is_asked_for_on_the_cpu_never_visits_the_device(device, client, name, unit, kind):
     model, optimizer = awkward_model(unit)
-    with (
-        Usage(device) as usage,
-        getattr(emad.torch, kind)(model, device="cpu", optimizer=optimizer, name=name, client=client) as ema,
-    ):
+    options = {"optimizer": optimizer, "non_blocking": True, "name": name, "client": client}
+    with Usage(device) as usage, getattr(emad.torch, kind)(model, device="cpu", **options) as ema:
         optimizer.step()
         ema.update_parameters(model)
         assert ema.module[0].device.type == "cpu"
@@ -264,6 +263,43 @@ def test_memory_that_the_allocator_has_cached_counts_as_free(device, client, nam
     monkeypatch.setattr(torch.cuda, "mem_get_info", lambda _: (MIB, 1 << 34))
     with emad.torch.ModelEMA(model, name=name, client=client) as ema:
         assert "to buffer all the weights" in ema.report
+
+
+@contextlib.contextmanager
+def memory_limited(spare_bytes):
+    """PyTorch's allocator may take only so much more than it has."""
+    gc.collect()
+    torch.cuda.empty_cache()
+    total = torch.cuda.mem_get_info()[1]
+    torch.cuda.set_per_process_memory_fraction((torch.cuda.memory_reserved() + spare_bytes) / total)
+    try:
+        yield
+    finally:
+        torch.cuda.set_per_process_memory_fraction(1.0)
+
+
+@cuda_only
+@pytest.mark.parametrize("growth", ["activations", "some state", "all memory"])
+def test_a_job_that_grows_after_its_first_update_gets_all_memory(device, client, name, growth):
+    """Activations are freed before each update. What the job keeps leaves room for a smaller buffer, or for none."""
+    model = torch.nn.ParameterList(torch.zeros(MIB // 4, device=DEVICE) for _ in range(48))
+    optimizer, spare = torch.optim.SGD(model.parameters(), 0.1), 100 * MIB
+    grown = {"activations": 94, "some state": 64, "all memory": 94}[growth] * MIB
+    options = {"schedule": "constant:decay=0.5", "optimizer": optimizer, "name": name, "client": client}
+    with memory_limited(spare), emad.torch.ModelEMA(model, **options) as ema:
+        wanted, held = 0.0, None
+        for step in range(1, 21):
+            if step == 2:
+                assert "all the weights" in ema.report
+            if step > 1 and held is None:
+                held = torch.empty(grown, dtype=torch.uint8, device=DEVICE)
+                held = None if growth == "activations" else held
+            for parameter in model:
+                parameter.data.fill_(step)
+            ema.update(model)
+            wanted = (wanted + step) / 2
+        assert "all the weights" not in ema.report
+        assert all(value.eq(wanted).all() for value in ema.state_dict()["ema"].values())
 
 
 def use_the_second_device(directory):

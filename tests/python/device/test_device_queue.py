@@ -71,7 +71,7 @@ def test_an_update_of_a_large_model_fits_into_the_queue(device, client, name, mo
     model = model_of([math.ceil(size / SCALE) for size in sizes])
     optimizer, before = torch.optim.SGD(model.parameters(), 0.1), devices.Memory()
     with emad.torch.ModelEMA(
-        model, optimizer=optimizer, schedule="constant:decay=0;copy=*", name=name, client=client
+        model, optimizer=optimizer, non_blocking=True, schedule="constant:decay=0;copy=*", name=name, client=client
     ) as ema:
         for _ in range(CHECKED_STEPS):
             optimizer.step()
@@ -123,7 +123,8 @@ def test_time_that_update_blocks_counts(device, client, name, monkeypatch, every
     monkeypatch.setattr(pace, "_LOST_SECONDS_MIN", 0.0)
     model = model_of([2] * 1100)
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
-    ema = emad.torch.ModelEMA(model, optimizer=optimizer, device_buffer=0, every=every, name=name, client=client)
+    options = {"optimizer": optimizer, "non_blocking": True, "device_buffer": 0, "every": every}
+    ema = emad.torch.ModelEMA(model, name=name, client=client, **options)
     monkeypatch.setattr(emad._device.model.Snapshot, "_hold", lambda *_: None)  # the fence must add no cost of its own
     with ema, warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")

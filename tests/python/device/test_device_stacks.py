@@ -106,7 +106,7 @@ def save_and_load():
             torch.manual_seed(seed)
             layers = (torch.nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(LAYERS))
             models.append(fully_shard(kind(*layers).to(DEVICE)))
-        options = {"schedule": "constant:decay=0"}
+        options = {"schedule": "constant:decay=0", "device_buffer": layer_bytes}
         with emad.torch.ModelEMA(models[0], **options) as saved, emad.torch.ModelEMA(models[1], **options) as loaded:
             saved.update(models[0])
             saved.flush()

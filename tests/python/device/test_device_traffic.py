@@ -86,11 +86,12 @@ def test_set_optimizer_leaves_the_buffer_that_the_argument_does(device, client, 
     (model, optimizer), taken = model_of(40 * unit), {}
     for way in "never", "argument", "call":
         memory = devices.Memory()
-        with KINDS[kind].make(model, client=client, optimizer=optimizer if way == "argument" else None) as ema:
+        options = {"optimizer": optimizer if way == "argument" else None, "non_blocking": way != "never"}
+        with KINDS[kind].make(model, client=client, **options) as ema:
             if way == "call":
                 ema.set_optimizer(optimizer)
             optimizer.step()
             KINDS[kind].update(ema, model)
             ema.flush()
             taken[way] = round(memory.now() / unit)
-    assert taken["call"] == taken["argument"] <= 32 and taken["never"] == 160
+    assert 0 < taken["call"] == taken["argument"] <= 32 and taken["never"] == 0

@@ -18,7 +18,7 @@ from test_zoo import CASES, assert_agrees, expected_of, loaded
 
 client, device = devices.client, devices.device
 
-# A full copy on the device, pieces, and no buffer; with and without optimizer=.
+# A full copy on the device, pieces, and no buffer; with and without non_blocking=True.
 WAYS = list(itertools.product(("auto", 300, 0), (True, False)))
 
 
@@ -50,6 +50,7 @@ def test_every_way_of_reading_gives_the_original_s_values(
         "client": client,
         "device_buffer": device_buffer,
         "optimizer": optimizer if knows_optimizer else None,
+        "non_blocking": knows_optimizer,
     }
     with case.make(getattr(emad.torch, case.name), twin, **options) as ema:
         for step in zoo.steps(model, 6):

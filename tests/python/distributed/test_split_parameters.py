@@ -80,10 +80,28 @@ def marks_without_parallelism_mean_nothing():
         assert train(model, [1, 1], name=f"whole-{number}") == (f"whole-{number}", True, 0)
 
 
-def unmarked_shards_bring_one_warning(rank):
+def refusals_of(changes, **options):
+    """Returns on how many ranks update() has raised. The first rank to compare cannot know of a difference yet."""
+    model, count = layer(), torch.zeros(())
+    with emad.torch.ModelEMA(model, **LATEST, **options) as ema:
+        for change in changes:
+            model.weight.data.add_(change)
+            try:
+                ema.update(model)
+            except emad.ManifestError:
+                count += 1
+            dist.all_reduce(count)
+            if count:
+                break
+    return int(count)
+
+
+def unmarked_shards_are_refused_at_the_start(rank):
     for kind, options in (("replicas", {}), ("group", {"group": dist.group.WORLD})):
-        assert train(layer(), [rank == 3], name=f"{kind}-at-once", **options)[2] == 1
-        assert train(layer(), [0, 0, rank + 1, 1], name=f"{kind}-after-warm-up", **options)[2] == 1
+        assert refusals_of([rank == 3], name=f"{kind}-at-once", **options)
+        assert refusals_of([0, 0, rank + 1, 1], name=f"{kind}-after-warm-up", **options)
+        assert train(layer(), [0] * 15 + [rank + 1], name=f"{kind}-late", **options)[2] == 1
+        assert train(layer(), [rank + 1] * 2, name=f"{kind}-own-{rank}")[1:] == (True, 0)
         assert train(layer(), [1, 1], name=f"{kind}-alike", **options)[1:] == (True, 0)
 
 
@@ -104,5 +122,5 @@ if __name__ == "__main__":
         marked_shards_are_refused(dist.get_rank(), layer(**marks))
     marked_shards_have_their_own_emas(dist.get_rank())
     marks_without_parallelism_mean_nothing()
-    unmarked_shards_bring_one_warning(dist.get_rank())
+    unmarked_shards_are_refused_at_the_start(dist.get_rank())
     dist.destroy_process_group()

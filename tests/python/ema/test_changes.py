@@ -156,12 +156,27 @@ def test_an_assigned_decay_keeps_the_registration_and_binds_no_later_job(own_dae
         ("EMA", "update_moving_average"),
     ],
 )
-def test_an_override_that_has_no_effect_is_reported_once(client, monkeypatch, kind, member, is_subclass):
+def test_an_override_raises_at_the_start_unless_a_schedule_replaces_it(client, monkeypatch, kind, member, is_subclass):
+    def overridden(**options):
+        training = Training(kind, client=client, **options)
+        if not is_subclass:
+            setattr(training.ema, member, lambda *_: 0.99)
+            training.train(1)
+        return training
+
     if is_subclass:
         monkeypatch.setattr(emad.torch, kind, type("Own", (getattr(emad.torch, kind),), {member: lambda *_: 0.99}))
-    training = Training(kind, client=client)
-    if not is_subclass:
-        setattr(training.train(1).ema, member, lambda *_: 0.99)
+    with pytest.raises(TypeError, match=member):
+        overridden()
+    with pytest.warns(emad.UsageWarning, match=member) as told:
+        overridden(schedule="constant:decay=0.99").train(3).ema.close()
+    assert len(told) == 1
+
+
+@pytest.mark.parametrize(("kind", "member"), [("EMAModel", "get_decay"), ("EMA", "get_current_decay")])
+def test_an_override_in_the_middle_of_training_is_reported_once(client, kind, member):
+    training = Training(kind, client=client).train(11)
+    setattr(training.ema, member, lambda *_: 0.99)
     with training.ema, pytest.warns(emad.UsageWarning, match=f"{member} is overridden") as told:
         training.train(3)
     assert len(told) == 1 and getattr(training.ema, "cur_decay_value", 0) != 0.99

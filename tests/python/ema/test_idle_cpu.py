@@ -1,15 +1,16 @@
-"""With optimizer=, a copy on the CPU runs in the background only if it displaces none of PyTorch's threads."""
+"""With non_blocking=True, a copy on the CPU runs in the background only if it displaces none of PyTorch's threads."""
 
 import os
 import time
 import types
 
+import emad
 import pytest
 import torch
 from conftest import cpu_count
 from ema_classes import KINDS, Training
 from emad._ema.write_check import CHECKED_STEPS
-from emad._push import background, every
+from emad._push import background, every, pace
 from overlap import STEPS, copies_overlap
 
 pytestmark = pytest.mark.filterwarnings("error::emad.EmadWarning")
@@ -71,3 +72,17 @@ def test_a_copy_that_replaces_a_background_copy_does_not_count_as_slowness(clien
             patch.setattr(every.Every, "watch", lambda _self, _name, cost, *_: costs.append(sum(cost)))
             training.train(3)
     assert costs[1:] == pytest.approx([0 if gives_optimizer else 3600] * 2)
+
+
+@pytest.mark.parametrize("gives_optimizer", [True, False])
+def test_the_warning_of_slow_copies_names_the_options_that_overlap_them(client, monkeypatch, gives_optimizer):
+    leave_idle(monkeypatch, 1)
+    monkeypatch.setattr(pace.Pace, "add", lambda *_: pace.Slowness(0.1, pace.Cost(work=0.05), 0.5, 4))
+    training = Training("ModelEMA", gives_optimizer=gives_optimizer, non_blocking=False, client=client)
+    with training.ema, pytest.warns(emad.PerformanceWarning) as told:
+        training.train(1)
+    advice = str(told[0].message)
+    assert "every=4" in advice and ("optimizer=" in advice) != gives_optimizer
+    with pytest.warns(emad.PerformanceWarning) as told, copies_overlap():
+        Training("ModelEMA", non_blocking="non_blocking=True" in advice, client=client).train(STEPS).ema.close()
+    assert "non_blocking" not in str(told[0].message)

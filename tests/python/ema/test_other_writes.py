@@ -1,9 +1,10 @@
-"""optimizer= does not change the EMA, whatever else writes to the weights between an update and the next step."""
+"""non_blocking=True does not change the EMA, whatever else writes to the weights between an update and a step."""
 
 import contextlib
 import logging
 from unittest import mock
 
+import emad
 import pytest
 import torch
 from ema_classes import KINDS, Training
@@ -60,6 +61,40 @@ def test_a_training_that_writes_gets_copies_at_once_and_a_log_line(client, name,
     assert len([record for record in caplog.records if record.module == "write_check"]) == 1
 
 
+@pytest.mark.parametrize("kind", KINDS)
+def test_by_default_a_write_that_begins_late_does_not_enter_the_update_before_it(client, kind):
+    found = []
+    for options in ({"non_blocking": False}, {"gives_optimizer": False}):
+        with copies_overlap(0), (training := Training(kind, client=client, **options)).ema:
+            for step in range(2 * STEPS):
+                training.train(1).model[0].weight.data.mul_(0.5 if step >= STEPS else 1)
+            found.append(training.shown())
+    assert found[0] == found[1]
+
+
+def test_non_blocking_without_an_optimizer_is_reported(client):
+    training = Training("ModelEMA", gives_optimizer=False, non_blocking=True, client=client)
+    with training.ema, copies_overlap(0), pytest.warns(emad.UsageWarning) as told:
+        training.train(STEPS)
+    assert len(told) == 1
+
+
+@pytest.mark.parametrize("non_blocking", [False, True])
+def test_set_profiles_does_not_reach_an_earlier_update(client, name, non_blocking):
+    model, wanted, decay = torch.nn.ParameterList([torch.zeros(1 << 20)]), 0.0, 0.5
+    optimizer, model[0].grad = torch.optim.SGD(model.parameters(), 1.0), -torch.ones(1 << 20)
+    options = {"optimizer": optimizer, "non_blocking": non_blocking, "client": client, "name": name}
+    with ModelEMA(model, schedule="constant:decay=0.5", **options) as ema:
+        for step in range(1, 13):
+            optimizer.step()
+            ema.update(model)
+            wanted = decay * wanted + (1 - decay) * step
+            if step % 3 == 0:
+                decay = 1.25 - decay
+                client.set_profiles(name, {"ema": f"constant:decay={decay}"})
+        assert ema.state_dict()["ema"]["0"][0].item() == pytest.approx(wanted)
+
+
 def test_a_write_after_fence_does_not_count(client, name, caplog):
     with_optimizer, without = averages("ModelEMA", in_place, client, name, fences=True)
     assert with_optimizer == without
@@ -109,7 +144,7 @@ def test_the_check_ends_if_every_step_has_a_swap(client, name, caplog, kind, wri
 def test_a_write_to_the_last_element_is_seen_in_any_tensor(client, name, caplog, dtype, shape):
     model = torch.nn.ParameterList([torch.ones(shape, dtype=dtype)])
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    with ModelEMA(model, optimizer=optimizer, client=client, name=name) as ema:
+    with ModelEMA(model, optimizer=optimizer, non_blocking=True, client=client, name=name) as ema:
         ema.update(model)
         model[0].data.view(-1)[-1] = 2
         optimizer.step()
@@ -121,7 +156,7 @@ def test_a_write_to_the_last_element_is_seen_in_any_tensor(client, name, caplog,
 def test_writes_that_keep_the_sum_of_the_bits_are_seen(client, name, caplog, dtype, write):
     model = torch.nn.ParameterList([torch.randn(128, 128).to(dtype)])
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    with ModelEMA(model, optimizer=optimizer, client=client, name=name) as ema:
+    with ModelEMA(model, optimizer=optimizer, non_blocking=True, client=client, name=name) as ema:
         ema.update(model)
         model[0].data.copy_(write(model[0].data).clone())
         optimizer.step()
@@ -152,6 +187,7 @@ def test_a_step_waits_after_its_closure_unless_it_may_write_before(client, name,
         return loss
 
     options = {"optimizer": optimizer, "schedule": "constant:decay=0", "client": client, "name": name}
+    options["non_blocking"] = True
     with copies_overlap() if overlaps else copies_overlap(0), ModelEMA(model, **options) as ema:
         for _ in range(STEPS):
             assert optimizer.step(closure) is not None
@@ -181,7 +217,8 @@ def test_a_closure_may_update_the_ema(client, name, kind, caplog):
         loss.backward()
         return loss
 
-    with ModelEMA(model, optimizer=optimizer, schedule="constant:decay=0.5", client=client, name=name) as ema:
+    options = {"optimizer": optimizer, "non_blocking": True, "client": client, "name": name}
+    with ModelEMA(model, schedule="constant:decay=0.5", **options) as ema:
         for _ in range(CHECKED_STEPS + 3):
             optimizer.step(closure=closure)
         torch.testing.assert_close(ema.ema.weight, expected)
@@ -200,7 +237,7 @@ def test_a_custom_optimizer_reads_and_sets_the_attributes_of_its_closure(client)
 
     model, closure.scale = torch.nn.Linear(2, 2), 0
     optimizer = Custom(model.parameters(), 0.1)
-    with ModelEMA(model, optimizer=optimizer, client=client) as ema:
+    with ModelEMA(model, optimizer=optimizer, non_blocking=True, client=client) as ema:
         for step in (1, 2):
             assert optimizer.step(closure=closure) == 10 * step
             ema.update(model)

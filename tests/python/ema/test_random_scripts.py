@@ -169,10 +169,10 @@ class Job:
 
     def assign(self, number):
         counter = self._use.counter
-        if counter == "step":  # help(emad.torch) names what differs before the first update, and for n_averaged=0.
+        if counter == "step":  # help(emad.torch) names what differs before the first update.
             self.train(0)
         if counter in ("n_averaged", "step"):
-            getattr(self._ema, counter).fill_(1 + number % 3)
+            getattr(self._ema, counter).fill_((counter == "step") + number % 3)
         elif counter:
             setattr(self._ema, counter, 3 - number % 4)
 
@@ -206,6 +206,10 @@ class Job:
     def edit(self, _):
         with torch.no_grad():
             self._use.parameters(self._ema)[0].mul_(0.5)
+
+    def clip(self, _):
+        self._fence()
+        self._model[0].weight.data.clamp_(-0.3, 0.3)
 
     def cast(self, number):
         if not self._has_dtypes:
@@ -261,8 +265,8 @@ class Job:
                 (self._model, self._optimizer)[part].load_state_dict(state)
 
     def _fence(self):
-        """The guide asks for it before writes other than the optimizer's."""
-        if self._options:
+        """With non_blocking=True the guide asks for it before writes other than the optimizer's."""
+        if self._options and self._script.is_non_blocking:
             self._ema.fence()
 
     def _inputs(self, values):
@@ -354,7 +358,7 @@ class HeldJob(Job):
 HELD_ACTIONS = {"train": 4, "save": 4, "restart": 4, "wrap": 3, "move": 3, "cast": 2, "read": 2, "load": 1}
 ACTIONS = {
     "train": 8, "save": 5, "read": 3, "restart": 3, "load": 2, "load_part": 2, "swap": 2, "count": 2, "cast": 1.5,
-    "delete_model": 1, "edit": 1, "step": 0.5,
+    "delete_model": 1, "edit": 1, "step": 0.5, "clip": 2,
 }  # fmt: skip
 
 
@@ -364,6 +368,7 @@ class Script(NamedTuple):
     gives_name: bool
     actions: list
     is_held: bool = False
+    is_non_blocking: bool = False
 
 
 def script_of(class_name, seed, is_held=False):
@@ -376,7 +381,7 @@ def script_of(class_name, seed, is_held=False):
     is_fixed = is_held or "delete_model" in dict(actions)
     for action in chance.sample(["assign", "serve"], 0 if is_fixed else chance.randrange(3)):
         actions.insert(chance.randrange(len(actions) - 3), (action, chance.randrange(1000)))
-    return script
+    return script._replace(is_non_blocking=script.gives_optimizer and chance.random() < 0.5)
 
 
 def play(script, options):
@@ -391,6 +396,7 @@ def fault_of(script, client, name):
     def options(optimizer):
         optimizer = optimizer if script.gives_optimizer else None
         given = {"client": client, "optimizer": optimizer, "name": name if script.gives_name else None}
+        given["non_blocking"] = script.is_non_blocking
         return given | {"profiles": {"slow": "swa"}} if len(script.actions) % 3 == 0 else given
 
     wanted = play(script, None)

@@ -48,7 +48,8 @@ def step(ema, model):
 def test_whatever_is_replaced_is_averaged_at_the_next_update(client, name):
     model = layers()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    with ModelEMA(model, optimizer=optimizer, schedule="constant:decay=0", name=name, client=client) as ema:
+    options = {"optimizer": optimizer, "non_blocking": True, "name": name, "client": client}
+    with ModelEMA(model, schedule="constant:decay=0", **options) as ema:
         for what, change in 2 * list(CHANGES.items()):
             for _ in range(3):
                 step(ema, model)
@@ -86,7 +87,7 @@ def test_an_update_counts_once_where_ctrl_c_comes_right_behind_its_push(client, 
     model = layers()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     schedule = "constant:decay=0"
-    with ModelEMA(model, client=client, name=name, optimizer=optimizer, schedule=schedule) as ema:
+    with ModelEMA(model, client=client, name=name, optimizer=optimizer, non_blocking=True, schedule=schedule) as ema:
         for _ in range(CHECKED_STEPS):
             step(ema, model)
         library = ema._engine.session.trainer._library

@@ -346,7 +346,8 @@ def test_the_weights_are_freed_without_the_garbage_collector(client, name, kind)
 @pytest.mark.parametrize("kind", KINDS)
 def test_only_layers_that_write_in_train_or_eval_are_copied_at_once(client, name, kind):
     for first, is_background in ((Backbone(nn.Linear(8, 8), nn.BatchNorm1d(8)), True), (Merging(8, 8), False)):
-        job = Job(kind, lambda first=first: Net(first), HALF, (), client=client, name=f"{name}/{is_background}")
+        options = {"client": client, "name": f"{name}/{is_background}", "non_blocking": True}
+        job = Job(kind, lambda first=first: Net(first), HALF, (), **options)
         with job.ema:
             assert job.train(1, 1).ema._engine.pusher.is_asynchronous == is_background
 

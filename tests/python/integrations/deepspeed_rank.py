@@ -48,7 +48,8 @@ def check(stage: int, seed: int) -> None:
     optimizer = DeepSpeedOptimizerWrapper(optimizer)  # its step() does nothing: DeepSpeed's engine changes the weights
     expected = whole(net)
     generator = torch.Generator().manual_seed(dist.get_rank())
-    with emad.torch.ModelEMA(model, optimizer=optimizer, name=f"zero{stage}", schedule="constant:decay=0.75") as ema:
+    options = {"optimizer": optimizer, "non_blocking": True, "schedule": "constant:decay=0.75"}
+    with emad.torch.ModelEMA(model, name=f"zero{stage}", **options) as ema:
         # Without shards of the weights only rank 0 copies them.
         with copies_overlap() if stage == 3 or dist.get_rank() == 0 else contextlib.nullcontext():
             for _ in range(STEPS):

@@ -220,7 +220,7 @@ class Overlapping(pl.LightningModule):
 @devices.not_real
 def test_under_lightning_the_stream_waits_after_the_backward_pass(device: Any, daemon: Any, name: str) -> None:
     net, steps = Overlapping(device.downloads_held), CHECKED_STEPS + 4
-    callback = emad.lightning.EMACallback(name, schedule="swa", url=daemon.url, device_buffer=1024, every=1)
+    callback = emad.lightning.EMACallback(name, schedule="swa", url=daemon.url, device_buffer=1024, non_blocking=True)
     trainer = pl.Trainer(
         accelerator="cuda" if DEVICE == "cuda" else Simulated(), devices=1, max_steps=steps, callbacks=[callback],
         strategy=strategies.SingleDeviceStrategy(torch.device(DEVICE, 0)), logger=False, enable_checkpointing=False,

@@ -48,7 +48,8 @@ class Twins(RECIPE["Module"]):
 
     def configure_model(self):
         if self.ema is None:
-            self.ema = self.use.make(getattr(emad.torch, self.hparams.kind), self.net, name=self.ema_name)
+            kind = getattr(emad.torch, self.hparams.kind)
+            self.ema = self.use.make(kind, self.net, name=self.ema_name, non_blocking=True)
             if self.hparams.kind in FROZEN:
                 self.ema.requires_grad_(False)
 

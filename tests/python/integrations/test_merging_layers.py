@@ -216,7 +216,7 @@ def test_a_frozen_layer_that_stays_merged_is_not_merged_again(options):
 @pytest.mark.parametrize("kind", MODELS)
 def test_eval_right_after_an_update_does_not_reach_the_ema(options, kind):
     job = Job(kind)
-    with emad.torch.ModelEMA(job.model, optimizer=job.optimizer, **options) as ema:
+    with emad.torch.ModelEMA(job.model, optimizer=job.optimizer, non_blocking=True, **options) as ema:
         assert not ema._engine.pusher.is_asynchronous
         for _ in range(3):
             job.step()

@@ -1,4 +1,4 @@
-"""The weights are copied during the next forward and backward pass, in each framework that gpu.md names.
+"""With non_blocking=True, the weights are copied during the next forward and backward pass, in each framework.
 
 DeepSpeed, torchtitan and Megatron need processes of their own: their jobs use copies_overlap() too.
 """
@@ -120,6 +120,12 @@ def test_the_copy_overlaps_the_next_pass(daemon, name, tmp_path, kind):
     if kind == "lightning-16-mixed" and not hasattr(torch.amp, "GradScaler"):
         pytest.skip("this PyTorch has no scaler for the CPU")
     with copies_overlap():
+        TRAININGS[kind]({"name": name, "url": daemon.url, "non_blocking": True}, tmp_path)
+
+
+@pytest.mark.parametrize("kind", ["lightning-32-true", "trainer"])
+def test_by_default_a_callback_copies_at_once(daemon, name, tmp_path, kind):
+    with copies_overlap(0):
         TRAININGS[kind]({"name": name, "url": daemon.url}, tmp_path)
 
 

@@ -1,4 +1,4 @@
-"""Random jobs on two ranks of the simulated device, with default options and past the choice of every="auto".
+"""Random jobs on two ranks of the simulated device, past the choice of every="auto".
 
 EMAD_TEST_JOBS=FIRST:END plays the jobs with these seeds, in batches that share their processes. See gpu_jobs.py.
 """

@@ -30,7 +30,7 @@ class Job:
         if weights is not None:
             self.model.load_state_dict(weights)
         self.optimizer = OPTIMIZERS[optimizer](self.model.parameters(), 1e-3)
-        options = {"decay": 0.9999, "tau": 5, **options}
+        options = {"decay": 0.9999, "tau": 5, "every": "auto", **options}
         self.ema = emad.torch.ModelEMA(self.model, optimizer=self.optimizer, client=client, name=name, **options)
 
     def train(self, count):
@@ -158,7 +158,7 @@ def test_a_loaded_choice_obeys_the_limits_of_the_new_job(client, name, options, 
 def test_the_choice_obeys_limits_that_come_later(client, name):
     job = Job(client, name).train(30)
     parameters = list(job.model.parameters())
-    with job.ema, emad.torch.EMAModel(parameters, client=client) as other:
+    with job.ema, emad.torch.EMAModel(parameters, every="auto", client=client) as other:
         for _ in range(30):
             other.step(parameters)
         assert (job.ema.every, other.every) == (4, 4)
@@ -199,6 +199,7 @@ for burn_in in (0, 30):
     model = torch.nn.ModuleDict({str(dist.get_rank() * is_sharded): torch.nn.Linear(2, 2)})
     wrapped = model if is_sharded else torch.nn.parallel.DistributedDataParallel(model)
     options = {"name": f"{sys.argv[1]}/{burn_in}", "group": dist.group.WORLD if is_sharded else None, "timeout": 240}
+    options["every"] = "auto"
     with emad.torch.ModelEMA(wrapped, tau=5, **options) as ema, warnings.catch_warnings(record=True) as heard:
         warnings.simplefilter("always")
         for step in range(60):

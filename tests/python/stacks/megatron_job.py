@@ -313,7 +313,7 @@ def check_overlap(case, name):
     from overlap import STEPS, copies_overlap
 
     job = Job(**case)
-    with emad.torch.ModelEMA(job.model, optimizer=job.optimizer, name=f"{name}/overlap") as ema:
+    with emad.torch.ModelEMA(job.model, optimizer=job.optimizer, non_blocking=True, name=f"{name}/overlap") as ema:
         # A rank that has only replicas of others' weights copies nothing.
         with copies_overlap() if dist.get_rank() == 0 else contextlib.nullcontext():
             for step in range(STEPS):

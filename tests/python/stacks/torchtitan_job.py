@@ -114,6 +114,8 @@ def run(folder, case):
         from overlap import STEPS, copies_overlap
 
         config, names["NAME"] = config_of(case, folder / "overlap", STEPS, STEPS), f"{folder.name}/overlap"
+        promising = release.example().replace("optimizer=optimizers", "optimizer=optimizers, non_blocking=True")
+        exec(promising, names)  # noqa: S102
         with copies_overlap():
             train(names["TrainerWithEMA"](config), lambda: None)
 

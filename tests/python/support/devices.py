@@ -186,8 +186,12 @@ class Training:
 
 
 def snapshots_of(training, client, name, checked_steps=0, **options):
-    """An average that keeps nothing of the snapshots before. By default it acts as after its first steps."""
+    """An average that keeps nothing of the snapshots before. By default it acts as after its first steps.
+
+    With an optimizer it copies in the background, unless `non_blocking` says otherwise.
+    """
     _clients[name] = client
+    options.setdefault("non_blocking", options.get("optimizer") is not None)
     with mock.patch("emad._ema.write_check.CHECKED_STEPS", checked_steps):
         return emad.torch.ModelEMA(
             training.model, schedule="constant:decay=0;copy=*", name=name, client=client, resume="never", **options

@@ -60,7 +60,10 @@ KINDS = {
 
 
 class Training:
-    """A small model, its optimizer and an EMA. The data of a step follows from its number."""
+    """A small model, its optimizer and an EMA. The data of a step follows from its number.
+
+    With `gives_optimizer` the weights are copied in the background, which is the way with more that can go wrong.
+    """
 
     def __init__(self, kind, seed=0, gives_optimizer=True, layers=None, place="cpu", **options):
         with torch.random.fork_rng(devices=[]):
@@ -71,7 +74,7 @@ class Training:
             self.model.to(place)
         self.optimizer = torch.optim.SGD(self.model.parameters(), 0.1, momentum=0.5, foreach=False)
         self.kind, self.steps = KINDS[kind], 0
-        self.options = {**options, "optimizer": self.optimizer} if gives_optimizer else options
+        self.options = {"non_blocking": True, **options, "optimizer": self.optimizer} if gives_optimizer else options
         self.ema = self.make()
 
     def make(self, **options):

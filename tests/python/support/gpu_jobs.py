@@ -206,6 +206,7 @@ def ema_of(job, model, **options):
         "AveragedModel": {"avg_fn": emad.torch.ema(DECAY), "use_buffers": True},
         "EMA": {"beta": DECAY, "update_after_step": 0, "update_every": 1},
     }
+    options = options if job.kind == "EMA" else {**options, "every": "auto"}
     ema = kind(given, name=job.name, **own.get(job.kind, {"decay": DECAY}), **options)
     update = {
         "AveragedModel": lambda: ema.update_parameters(model),
@@ -218,7 +219,7 @@ def ema_of(job, model, **options):
 def in_a_loop(job, reference, folder, alive):
     rank, model = dist.get_rank(), distributed(job, Net(job).to(DEVICE))
     optimizer = torch.optim.SGD(model.parameters(), 0.05)
-    ema, update = ema_of(job, model, **({"optimizer": optimizer} if job.has_optimizer else {}))
+    ema, update = ema_of(job, model, **({"optimizer": optimizer, "non_blocking": True} if job.has_optimizer else {}))
     alive.append((ema, model, optimizer))
 
     def save():
@@ -269,7 +270,7 @@ def with_lightning(job, reference, folder, alive):
     def after(trainer, module, *_):
         reference.after_update(trainer.global_step, module, callback.ema, lambda: trainer.save_checkpoint(path))
 
-    path, callback = folder / "last.ckpt", emad.lightning.EMACallback(job.name, DECAY, tau=TAU)
+    path, callback = folder / "last.ckpt", emad.lightning.EMACallback(job.name, DECAY, tau=TAU, every="auto")
     before = pl.callbacks.LambdaCallback(
         on_train_start=lambda _, module: reference.begin(module),
         on_train_batch_end=lambda trainer, module, *_: reference.before_update(trainer.global_step, module),
@@ -315,7 +316,7 @@ def with_transformers(job, reference, folder, alive):
     assert arguments.device.type == DEVICE and arguments.parallel_mode.value == "distributed"
     data = [{"x": row} for step in range(20) for row in inputs(step)]
     trainer = transformers.Trainer(Net(job), arguments, train_dataset=data, callbacks=[Before()])
-    trainer.add_callback(callback := emad.transformers.EMACallback(trainer, job.name, DECAY, tau=TAU))
+    trainer.add_callback(callback := emad.transformers.EMACallback(trainer, job.name, DECAY, tau=TAU, every="auto"))
     trainer.add_callback(After())
     alive.append(trainer)
     trainer.train(str(folder / f"checkpoint-{job.saved}") if reference.launch else None)

@@ -3,8 +3,9 @@
     training stream   ... optimizer | forward, backward            | wait | optimizer ...
     copy stream                     | gather, copy, gather, copy ...      |
 
-The parameters are read during the next forward and backward pass, so the next optimizer step has to wait for the copy.
-Module buffers, such as BatchNorm statistics, change in the forward pass, so they are copied before it starts.
+With non_blocking=True, the parameters are read during the next forward and backward pass, so the next optimizer step
+has to wait for the copy. Module buffers, such as BatchNorm statistics, change in the forward pass, so they are copied
+before it starts. By default the training stream waits for the whole copy at once.
 """
 
 from __future__ import annotations
@@ -16,9 +17,9 @@ import torch
 
 from .._push.layout import Layout, view_in
 from .._tensors import Source, torch_dtype
-from .accelerator import current_stream, device_bytes, using
+from .accelerator import copy_stream, current_stream, device_bytes, using
 from .launches import Launches
-from .snapshot import CopyStream, Gather, is_plain
+from .snapshot import CopyStream, DeviceBuffer, Gather, is_plain
 
 
 class Passing:
@@ -36,7 +37,7 @@ class Passing:
         buffers: Collection[int],
     ):
         self.device = device
-        self.copies = CopyStream(device, sum(sources[index].bytes for index in indices))
+        self.copies = CopyStream(device, copy_stream(device), sum(sources[index].bytes for index in indices))
         self._sources, self._layout = sources, layout
         kept = _smallest(sources, [index for index in indices if index in buffers], byte_count // 2)
         kept_bytes = sum(sources[index].bytes for index in kept)
@@ -46,7 +47,7 @@ class Passing:
         self.read_later = [index for index in indices if index not in buffers]
         """The indices of the tensors that the copy still reads after take() has returned."""
         self._kept = Gather(device_bytes(device, kept_bytes), sources, kept, layout, tensors)
-        memory = device_bytes(device, piece_bytes)
+        self.buffer = DeviceBuffer(device, self.copies.stream, piece_bytes)
         # The copy is split into pieces: either a Gather, which packs small tensors together, or the index of one tensor
         # that is copied directly. The forward pass modifies module buffers, so take() first saves as many as fit in
         # `_kept`, on the GPU. Pieces with any other module buffer go in `_first`, and the forward pass waits for them.
@@ -59,7 +60,7 @@ class Passing:
             )
             is_urgent = any(index in buffers and index not in self._kept.views for index in members)
             (self._first if is_urgent else self._rest).append(
-                members[0] if is_alone else Gather(memory, sources, members, layout, tensors)
+                members[0] if is_alone else Gather(self.buffer.tensor, sources, members, layout, tensors)
             )
 
     def take(self, tensors: Sequence[torch.Tensor], host: torch.Tensor, launches: Launches) -> Any:

@@ -516,7 +516,7 @@ START_TEST(the_library_leaves_to_the_daemon_what_it_is_not_told)
 	snprintf(said, sizeof(said), "%s", json);
 	expect_said("\"stride\":4");
 	expect_said("\"policy\":\"coalesce\"");
-	expect_said("\"guards\":\"nonfinite=refuse,loss_max=9\"");
+	expect_said("\"guards\":\"nonfinite=skip-buffer,loss_max=9\"");
 	free(json);
 	emad_trainer_close(trainer);
 	ck_assert_int_eq(emad_trainer_open(client, "speech/net", &tensor, 1, &options, &trainer), EMAD_EPROFILE);

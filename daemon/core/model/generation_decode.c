@@ -385,6 +385,9 @@ static int facts_decode(struct source *source, struct generation *generation, st
 	code = guards_parse((struct text){ guards, strlen(guards) }, &generation->facts.guards, NULL);
 	if (code)
 		return code == -ENOMEM ? code : generation_corrupt(reason, "guards");
+	if (generation->facts.guards.nonfinite == NONFINITE_REFUSE &&
+	    !json_is_true(json_object_get(source->object, "refuses_buffers")))
+		generation->facts.guards.nonfinite = NONFINITE_SKIP_BUFFER;
 	if (!generation->facts.attributes)
 		return generation_corrupt(reason, "attributes");
 	code = inner_check(generation->facts.attributes, ATTRIBUTES_BYTES_MAX, false, "attributes", reason);

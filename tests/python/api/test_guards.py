@@ -103,7 +103,7 @@ def test_guards_last_until_the_next_registration(client, name):
     with client.trainer(name, weights(0), profiles=HALF, guards="loss_max=1,norm_jump=2,nonfinite=apply"):
         assert client.show(name)["guards"] == "nonfinite=apply,loss_max=1,norm_jump=2"
     with client.trainer(name, weights(0), profiles=HALF) as trainer:
-        assert client.show(name)["guards"] == "nonfinite=refuse"
+        assert client.show(name)["guards"] == "nonfinite=skip-buffer"
         assert trainer.push(1, spoiled(1, (0, np.nan)), wait=True).outcome == "nonfinite"
 
 

@@ -326,7 +326,7 @@ def test_a_function_of_one_s_own_gets_no_weights_that_are_no_numbers(client, nam
     model.register_buffer("mask", torch.full((2, 2), -math.inf))
     function = {"avg_fn": lambda average, weight, count: average / 2 + weight / 2, "use_buffers": True}
     reference, generator = swa_utils.AveragedModel(model, **function), torch.Generator().manual_seed(1)
-    with AveragedModel(model, name=name, client=client, **function) as averaged:
+    with AveragedModel(model, name=name, client=client, guards="nonfinite=refuse", **function) as averaged:
         for bad in (math.nan, None, None, math.inf, None):
             change(model, generator)
             if bad is None:

@@ -166,7 +166,9 @@ def test_only_buffers_that_began_infinite_pass_the_guard(client, name, dtype):
                     assert view.step == step and torch.equal(view.tensor("mask").to(dtype), value)
         for key in ("w", "mean"):
             spoiled = {**tensors, key: torch.tensor([1, math.inf])}
-            assert trainer.push(9 + len(key), spoiled, wait=True).outcome == "nonfinite"
+            assert trainer.push(9 + len(key), spoiled, wait=True).outcome == ("nonfinite" if key == "w" else "applied")
+            with client.view(name, "ema") as view:
+                assert view.tensor(key).isfinite().all()
     with client.trainer(name, tensors, profiles=profiles, buffers=["mean", "mask"]) as trainer:
         trainer.push(20, tensors, wait=True)
     for key, value in (("w", math.inf), ("mean", math.nan)):

@@ -27,11 +27,11 @@ START_TEST(nothing_is_the_default)
 	struct guards none = parsed(""), fallback = guards_default();
 	char format[GUARDS_BYTES_MAX];
 
-	ck_assert_int_eq(none.nonfinite, NONFINITE_REFUSE);
+	ck_assert_int_eq(none.nonfinite, NONFINITE_SKIP_BUFFER);
 	ck_assert(isinf(none.loss_max) && isinf(none.norm_jump));
 	ck_assert(isinf(fallback.loss_max) && isinf(fallback.norm_jump));
 	guards_format(&none, format, sizeof format);
-	ck_assert_str_eq(format, "nonfinite=refuse");
+	ck_assert_str_eq(format, "nonfinite=skip-buffer");
 }
 END_TEST
 
@@ -44,7 +44,7 @@ START_TEST(each_key_is_read)
 	ck_assert_double_eq(guards.norm_jump, 0);
 	guards = parsed("norm_jump=5e-1");
 	ck_assert_double_eq(guards.norm_jump, 0.5);
-	ck_assert_int_eq(guards.nonfinite, NONFINITE_REFUSE);
+	ck_assert_int_eq(guards.nonfinite, NONFINITE_SKIP_BUFFER);
 	/* A loss may be a log-likelihood. */
 	ck_assert_double_eq(parsed("loss_max=-3").loss_max, -3);
 	ck_assert_double_eq(parsed("Loss-Max=5").loss_max, 5);
@@ -96,7 +96,7 @@ static const struct bad_guard bad_guards[] = {
 	{ "nonfinite", "'nonfinite' has no value: write nonfinite=VALUE" },
 	{ "loss_max=", "write loss_max=VALUE" },
 	{ "nonfinite=", "has no value" },
-	{ "nonfinite=drop", "nonfinite=drop: it must be refuse, skip-tensor or apply" },
+	{ "nonfinite=drop", "nonfinite=drop: it must be refuse, skip-buffer, skip-tensor or apply" },
 	{ "nonfinit=refuse", "'nonfinit' is unknown; did you mean 'nonfinite'? known: nonfinite, loss_max, norm_jump" },
 	{ "norm_jumps=1", "did you mean 'norm_jump'" },
 	{ "loss_max=ten", "loss_max=ten: it must be a number" },

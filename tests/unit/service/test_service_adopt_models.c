@@ -210,6 +210,18 @@ static char *shown(void)
 	return text;
 }
 
+START_TEST(a_restart_tells_the_default_guard_from_a_refuse_that_was_asked_for)
+{
+	struct fake_trainer *trainer = trainer_make(0, 1);
+
+	trainer->guards = _i ? "nonfinite=refuse" : "loss_max=9";
+	fake_trainer_join(trainer);
+	push(trainer, 10, 16, "started");
+	die();
+	ck_assert_int_eq(net()->facts.guards.nonfinite, _i ? NONFINITE_REFUSE : NONFINITE_SKIP_BUFFER);
+}
+END_TEST
+
 START_TEST(everything_that_is_shown_of_a_model_is_shown_again)
 {
 	struct fake_trainer *trainer = trainer_make(0, 1);
@@ -401,6 +413,7 @@ int main(void)
 	tcase_add_test(tcase, a_model_that_starts_anew_does_not_find_the_old_one);
 	tcase_add_test(tcase, a_removed_model_does_not_come_back);
 	tcase_add_test(tcase, every_model_comes_back);
+	tcase_add_loop_test(tcase, a_restart_tells_the_default_guard_from_a_refuse_that_was_asked_for, 0, 2);
 	tcase_add_test(tcase, everything_that_is_shown_of_a_model_is_shown_again);
 	tcase_add_test(tcase, an_average_that_was_not_written_yet_is_written_now);
 	tcase_add_test(tcase, a_daemon_that_can_keep_nothing_says_so_and_goes_on);

@@ -191,6 +191,23 @@ START_TEST(a_bad_tensor_keeps_its_average_and_the_others_go_on)
 }
 END_TEST
 
+START_TEST(a_bad_buffer_stops_the_others_only_if_refuse_was_asked_for)
+{
+	const struct bad_case *bad = &bad_cases[2];
+
+	joined(bad->dtype, true, "ema=constant:decay=0.5;average=*", _i ? "nonfinite=refuse" : NULL);
+	ones(bad);
+	push(10, "started");
+	zeros_and(bad, 5);
+	push(11, _i ? "nonfinite" : "applied");
+	ck_assert_double_eq(average_at("bad", 3), 1);
+	ck_assert_double_eq(average_at("head", 4), _i ? 1 : 0.5);
+	zeros_and(bad, 5);
+	fill(2, bad->bad);
+	push(12, "nonfinite");
+}
+END_TEST
+
 START_TEST(a_bad_value_that_is_wanted_is_taken_and_never_hidden)
 {
 	const struct bad_case *bad = &bad_cases[_i];
@@ -525,7 +542,7 @@ START_TEST(the_guards_are_shown)
 {
 	joined(DTYPE_F32, false, "ema=constant:decay=0.5", "norm_jump=0.5,loss_max=3");
 	says(fake_host_expect(&host, fake_query(&host, OP_SHOW, "net"), 0)->body,
-	     "\"guards\":\"nonfinite=refuse,loss_max=3,norm_jump=0.5\"");
+	     "\"guards\":\"nonfinite=skip-buffer,loss_max=3,norm_jump=0.5\"");
 }
 END_TEST
 
@@ -537,6 +554,7 @@ int main(void)
 	tcase_add_checked_fixture(nonfinite, setup, teardown);
 	tcase_add_loop_test(nonfinite, a_bad_value_is_refused_and_named, 0, BAD_CASES);
 	tcase_add_loop_test(nonfinite, a_bad_tensor_keeps_its_average_and_the_others_go_on, 0, BAD_CASES);
+	tcase_add_loop_test(nonfinite, a_bad_buffer_stops_the_others_only_if_refuse_was_asked_for, 0, 2);
 	tcase_add_loop_test(nonfinite, a_bad_value_that_is_wanted_is_taken_and_never_hidden, 0, BAD_CASES);
 	tcase_add_loop_test(nonfinite, an_average_that_stays_or_is_guarded_again_still_says_what_it_holds, 0, 3);
 	tcase_add_test(nonfinite, several_bad_tensors_are_counted_and_the_first_is_named);

@@ -97,7 +97,7 @@ START_TEST(what_a_registration_says_counts_more)
 	request_set(&request, policy, text_of("block"));
 	fake_host_expect(&host, fake_host_ask(&host, 1001, &request, trainer.manifest, trainer.manifest_bytes), 0);
 	json = shown("vision/net");
-	ck_assert_msg(strstr(json, "\"guards\":\"nonfinite=refuse,norm_jump=2\""), "%s", json);
+	ck_assert_msg(strstr(json, "\"guards\":\"nonfinite=skip-buffer,norm_jump=2\""), "%s", json);
 	ck_assert_msg(strstr(json, "\"stride\":3") && strstr(json, "\"policy\":\"block\""), "%s", json);
 	ck_assert_msg(strstr(json, "mine") && !strstr(json, "slow"), "%s", json);
 }

@@ -56,7 +56,7 @@ class Trouble:
             # Wait briefly for an answer. The timeout may have been caused by a slow rank, and not by a hung daemon.
             self._waiting.join(client.timeout / 10)
 
-    def begin(self, name: str, updates: int, error: Exception, advice: str = "") -> None:
+    def begin(self, name: str, updates: int, error: Exception) -> None:
         """Warns of a failure, unless the current failure has been reported already."""
         if isinstance(error, Warning):  # No request has failed: the script has turned warnings into errors.
             raise error
@@ -70,7 +70,7 @@ class Trouble:
             )
             _log.info("'%s' could not be averaged", name, exc_info=error)
             warn(
-                f"at update {updates} '{name}' could not be averaged: {what}; training continues, {outlook}{advice}",
+                f"at update {updates} '{name}' could not be averaged: {what}; training continues, {outlook}",
                 DaemonWarning,
             )
 

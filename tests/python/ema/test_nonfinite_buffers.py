@@ -1,0 +1,60 @@
+"""NaN or infinity in a buffer does not stop the EMA of the other tensors."""
+
+import copy
+import math
+
+import emad.torch
+import pytest
+import torch
+from ema_classes import KINDS, Training, own_function
+
+pytestmark = pytest.mark.filterwarnings("ignore::emad.DaemonWarning")
+CLASSES = [(kind, {}) for kind in KINDS] + [("AveragedModel", {"avg_fn": own_function, "use_buffers": True})]
+
+
+def layers():
+    model = torch.nn.Linear(3, 3)
+    model.register_buffer("statistic", torch.zeros(3))
+    return model
+
+
+@pytest.mark.parametrize("value", [math.nan, math.inf, -math.inf])
+@pytest.mark.parametrize(("kind", "options"), CLASSES)
+def test_the_parameters_are_averaged_as_without_it(client, kind, options, value):
+    spoiled, clean = (Training(kind, layers=layers, client=client, **options).train(2) for _ in range(2))
+    with spoiled.ema, clean.ema:
+        spoiled.model.statistic[1] = value
+        assert spoiled.train(4).shown() == clean.train(4).shown()
+
+
+@pytest.mark.parametrize("is_loaded_first", [False, True], ids=["model loaded last", "model loaded first"])
+@pytest.mark.parametrize("is_moved", [False, True], ids=["same name", "new name"])
+@pytest.mark.parametrize("kind", ["ModelEMA", "AveragedModel", "EMA"])
+def test_such_a_job_resumes_from_its_checkpoint(client, name, kind, is_moved, is_loaded_first):
+    first = Training(kind, layers=layers, client=client, name=name).train(2)
+    first.model.statistic[1] = math.nan
+    with first.train(2).ema:
+        saved = copy.deepcopy([one.state_dict() for one in (first.model, first.optimizer, first.ema)])
+        wanted = first.train(3).shown()
+
+    def resumed_layers():
+        model = layers()
+        if is_loaded_first:
+            model.load_state_dict(saved[0])
+        return model
+
+    second = Training(kind, layers=resumed_layers, client=client, name=name + "-new" * is_moved)
+    with second.ema:
+        for one, state in zip((second.model, second.optimizer, second.ema), saved):
+            one.load_state_dict(state)
+        second.steps = 4
+        assert second.train(3).shown() == wanted
+
+
+def test_a_mask_that_is_built_late_is_copied(client):
+    model = layers()
+    with emad.torch.AveragedModel(model, client=client) as averaged:
+        averaged.update_parameters(model)
+        model.statistic[1] = -math.inf
+        averaged.update_parameters(model)
+        assert torch.equal(averaged.module.statistic, model.statistic)

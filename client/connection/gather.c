@@ -10,7 +10,7 @@
 #include "client/connection/batch_job.h"
 #include "client/connection/node_daemon.h"
 #include "client/connection/wait.h"
-#include "client/runs/run_report.h"
+#include "proto/format/json_member.h"
 #include "proto/format/json_text.h"
 
 /* A trainer lists the models when it starts, and must not wait long for another job's daemon. */
@@ -34,7 +34,7 @@ static int row_replace(struct gathering *gathering, const char *model, json_t *l
 	if (!gathering->list && json_text_parse_optional(gathering->json, &gathering->list) != 0)
 		return -ENOMEM;
 	rows = json_object_get(gathering->list, "models");
-	old = run_list_row(gathering->list, model);
+	old = array_find(rows, "model", model);
 	if (json_object_set_new(live, "job", json_string(job)) != 0)
 		return -ENOMEM;
 	if (old)
@@ -58,7 +58,7 @@ static int row_gather(void *context, const char *model)
 				 NULL) != 0)
 		return 0;
 	code = json_text_parse((const char *)answer.body, answer.body_bytes, &list, NULL);
-	live = run_list_row(list, model);
+	live = array_find(json_object_get(list, "models"), "model", model);
 	if (live)
 		code = row_replace(gathering, model, live, neighbour.job);
 	json_decref(list);

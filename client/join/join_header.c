@@ -23,7 +23,8 @@ static json_t *ties_of(const struct join_header *header)
 		char name[TENSOR_NAME_BYTES_MAX + 1];
 
 		(void)snprintf(name, sizeof(name), "%.*s", (int)header->ties[i].name_bytes, header->ties[i].name);
-		if (json_object_set_new(ties, name, json_stringn(header->ties[i].own_name, header->ties[i].own_name_bytes))) {
+		if (json_object_set_new(ties, name,
+					json_stringn(header->ties[i].own_name, header->ties[i].own_name_bytes))) {
 			json_decref(ties);
 			return NULL;
 		}

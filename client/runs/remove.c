@@ -6,7 +6,7 @@
 #include "client/connection/error.h"
 #include "client/connection/own_daemon.h"
 #include "client/daemon_leave.h"
-#include "client/runs/run_report.h"
+#include "client/connection/reports.h"
 #include "client/runs/spread_run.h"
 #include "proto/system/user_settings.h"
 

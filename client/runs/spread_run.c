@@ -5,7 +5,7 @@
 
 #include "client/connection/error.h"
 #include "client/connection/own_daemon.h"
-#include "client/runs/run_report.h"
+#include "client/connection/reports.h"
 #include "client/stored/stored_run.h"
 #include "proto/format/json_text.h"
 

@@ -7,7 +7,7 @@
 #include <stdint.h>
 
 /*
- * Finds the earliest step from which the EMA did not continue with its own values, or 0 if there is none. `history` may be
- * NULL. Returns 0 or -ENOMEM.
+ * Finds the earliest step from which the EMA did not continue with its own values, or 0 if there is none. `history` may
+ * be NULL. Returns 0 or -ENOMEM.
  */
 int posthoc_history_break(const char *history, uint64_t *ret_step);

@@ -45,7 +45,8 @@ static int dropped_add(json_t *rows, const struct stored_checkpoint *checkpoint,
 		const char *name = json_string_value(json_array_get(json_array_get(tensors, i), 0));
 
 		if (name && !safetensors_find(contents, name))
-			code |= json_array_append_new(rows, json_pack("{ss s{ss}}", "name", name, "entries", profile, "drop"));
+			code |= json_array_append_new(
+				rows, json_pack("{ss s{ss}}", "name", name, "entries", profile, "drop"));
 	}
 	input_file_close(&file);
 	safetensors_destroy(contents);

@@ -5,7 +5,7 @@
 
 #include "client/connection/nodes.h"
 #include "client/join/shard.h"
-#include "client/runs/run_report.h"
+#include "client/connection/reports.h"
 #include "client/view/remote_view.h"
 
 #include <stdio.h>

@@ -6,6 +6,7 @@
 #include <jansson.h>
 #include <stdbool.h>
 #include <stdint.h>
+#include <string.h>
 
 /* JSON's integers are signed, so emad stores an unsigned number as the integer with the same 64 bits. */
 static inline uint64_t member_number(const json_t *object, const char *key, uint64_t fallback)
@@ -38,4 +39,13 @@ static inline bool array_has_number(const json_t *array, uint64_t number)
 			return true;
 	}
 	return false;
+}
+
+/* Returns the first object of an array whose member `key` is that string, or NULL. It is borrowed from the array. */
+static inline json_t *array_find(const json_t *array, const char *key, const char *text)
+{
+	for (size_t i = 0; i < json_array_size(array); i++)
+		if (strcmp(member_string(json_array_get(array, i), key), text) == 0)
+			return json_array_get(array, i);
+	return NULL;
 }

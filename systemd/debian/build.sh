@@ -15,7 +15,8 @@ mv "$tree/systemd/debian" "$tree/debian"
 cat >"$tree/debian/changelog" <<-END
 	emad ($version) unstable; urgency=medium
 
-	  * Version $version, built from its source tree.
+	  * Version $version, built from its source tree. The package emad lists the
+	    changes in /usr/share/doc/emad/client/docs/changelog.md.
 
 	 -- emad maintainers <maintainers@emad.example>  $(date -R)
 END

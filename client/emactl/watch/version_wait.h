@@ -1,20 +1,11 @@
 /*
  * Waits for the versions of a model, one after the other, through restarts of the daemon.
- *
- * The daemon itself does the waiting: it answers a request for a view of a step when there is one. The request is
- * repeated now and then, so that a training that went back to an earlier step or has ended is noticed.
+ * It reports what emad_follow_next finds.
  */
 #pragma once
 
 #include "client/emactl/emactl.h"
 #include "proto/wire/limits.h"
-
-enum run_end {
-	END_NONE,
-	END_SUSPECTED, /* no trainer is connected, but one may push without a connection */
-	END_CERTAIN,   /* the step has stayed the same since */
-	END_TOLD,      /* the last version was given, and the user knows that nothing else comes */
-};
 
 struct version_wait {
 	const struct emactl *emactl; /* borrowed */
@@ -22,20 +13,12 @@ struct version_wait {
 	char model[MODEL_NAME_BYTES_MAX + 1];
 	bool takes_profiles; /* the caller's: the user may type several, as MODEL:ema,raw; versions are waited for in the first */
 	bool awaits_run;     /* the caller's: a model that is not there is waited for, also without --timeout */
-	bool takes_last;     /* the caller's: the last version of a run is due, whatever its step is */
-	bool ends_with_run;  /* the caller's, with takes_last: no version follows the last one of a closed run */
-	uint64_t since_us;   /* the caller's: versions that were published before this time are ignored; 0: none is */
 	char profile_names[PROFILE_COUNT_MAX * (PROFILE_NAME_BYTES_MAX + 1)];
 	const char *profiles[PROFILE_COUNT_MAX]; /* in profile_names; NULL: the model's first */
 	uint32_t profile_count;
-	uint64_t instance;   /* of the daemon process that answered last */
-	bool is_to_keep;     /* the caller's: each version will be written to disk for its score */
 	bool is_waiting_told;
-	enum run_end end;
-	uint64_t end_step;   /* unless end is END_NONE */
-	uint64_t taken_step, taken_us; /* as version_wait_take was told last; UINT64_MAX: none */
-	int64_t resume_ms;   /* the deadline for a run without a trainer to resume; 0: it has one */
-	struct emad_due due;
+	int64_t resume_ms;         /* the deadline for a run without a trainer to resume; 0: it has one */
+	struct emad_follow follow; /* Its `flags` and `since_us` are the caller's. */
 };
 
 /*
@@ -51,9 +34,6 @@ void version_wait_finish(struct version_wait *versions);
  * version can come any more. -1: nobody reads standard output any more, or the awaited end of the run has come.
  */
 int version_wait_next(struct version_wait *versions, struct emad_view **ret_view);
-
-/* Notes that a version is done with. Returns whether more are wanted. */
-bool version_wait_take(struct version_wait *versions, uint64_t step, uint64_t published_us);
 
 /*
  * Whether a failure of a call may pass by itself: the daemon is away, took a version back, or was started anew and waits for

@@ -516,28 +516,6 @@ def is_shard(view: View) -> bool:
     return bool(mark_of(view).get("nodes", 1) > 1)
 
 
-def open_to_keep(client: Connection, model: str, profile: Optional[str], min_step: int, timeout: float) -> View:
-    """Opens a view without tensors at a single daemon, as soon as that can write the version without holding up updates."""
-    library, handle = _library.load(), c_void_p()
-    names = _library.text(model, "model"), None if profile is None else _library.text(profile, "profile")
-    opening, pointer = library.emad_view_open_to_keep, link_of(client).pointer
-    wait_in_slices(client, lambda slice_ms: opening(pointer(), *names, min_step, slice_ms, byref(handle)), timeout)
-    view = View(client, model, profile, handle, is_part=True)
-    link_of(client).remember(view)
-    return view
-
-
-def await_to_watch(client: Connection, model: str, profile: Optional[str], min_step: int, timeout: float) -> None:
-    """Waits until a single daemon has that step or a later one, in a run that can no longer be undone."""
-    library, handle = _library.load(), c_void_p()
-    names = _library.text(model, "model"), None if profile is None else _library.text(profile, "profile")
-    opening, pointer = library.emad_view_open_to_watch, link_of(client).pointer
-    try:
-        wait_in_slices(client, lambda slice_ms: opening(pointer(), *names, min_step, slice_ms, byref(handle)), timeout)
-    finally:
-        library.emad_view_close(handle)
-
-
 def _elements_array(elements: Optional[List[Tuple[str, int, int]]]) -> Tuple[Any, int]:
     """The arguments of the library for these elements; (None, 0) for all."""
     if elements is None:

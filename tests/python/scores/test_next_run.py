@@ -21,7 +21,7 @@ def experiment(client, name, step, profile="ema"):
 def test_without_only_new_a_watch_takes_the_finished_run_and_says_so(client, name, caplog):
     experiment(client, name, 10)
     assert [view.step for view in client.watch(name, until_step=10)] == [10]
-    assert [record.funcName for record in caplog.records] == ["_tell_past"]
+    assert [record.funcName for record in caplog.records] == ["_begin"]
 
 
 @pytest.mark.long
@@ -74,7 +74,7 @@ def test_python_takes_what_is_published_after_the_call(client, name, ending, cap
     views = client.watch(name, "ema", only_new=True, timeout=WAIT_SECONDS, **ending)
     experiment(client, name, 7)
     assert [view.step for view in views] == [7]
-    assert not [record for record in caplog.records if record.funcName == "_tell_past"]
+    assert not [record for record in caplog.records if record.funcName == "_begin"]
 
 
 def test_python_gives_up_if_nothing_new_comes(client, name):

@@ -499,10 +499,7 @@ def test_python_outlives_the_daemon_and_tells_a_removal(own_daemon, name):
             next(views)
 
 
-def test_python_notices_that_training_went_back(daemon, trainer, name, monkeypatch):
-    from emad import _watch
-
-    monkeypatch.setattr(_watch, "SLICE_SECONDS", 0.2)
+def test_python_notices_that_training_went_back(daemon, trainer, name):
     trainer.push(10)
     trainer.push(20)
     with emad.Client(daemon.url) as client:

@@ -5,6 +5,10 @@
 
 #include "client/emad.h"
 #include "proto/format/json_member.h"
+#include "proto/wire/status.h"
+
+/* Returns 0, STATUS_EPROTOCOL or -ENOMEM. */
+int run_report_parse(const char *text, json_t **ret_report, struct reason *reason);
 
 /* Works like emad_list_json, but if the model is in memory, the list has only its row. */
 int run_row_json(struct emad_client *client, const char *model, int timeout_ms, char **ret_json);
@@ -18,4 +22,7 @@ int run_report_request(run_report_call *call, struct emad_client *client, const 
 int run_list_request(struct emad_client *client, int timeout_ms, json_t **ret_list);
 
 /* Returns a model's row, which is borrowed from the list, or NULL. */
-json_t *run_list_row(const json_t *list, const char *model);
+static inline json_t *run_list_row(const json_t *list, const char *model)
+{
+	return array_find(json_object_get(list, "models"), "model", model);
+}

@@ -5,6 +5,7 @@
 #include "client/connection/error.h"
 #include "client/ema/outage.h"
 #include "client/connection/reports.h"
+#include "client/runs/best_score.h"
 
 #include <errno.h>
 #include <inttypes.h>
@@ -158,7 +159,10 @@ void emad_watch_close(struct emad_watch *watch)
 int emad_view_open_best(struct emad_client *client, const char *model, const char *metric, int timeout_ms,
 			struct emad_view **ret_view)
 {
-	char kept[MODEL_NAME_BYTES_MAX + 1], tried[sizeof(kept)] = "", profile[PROFILE_NAME_BYTES_MAX + 1];
+	const struct best_request request = {.model = model, .metric = metric};
+	char tried[MODEL_NAME_BYTES_MAX + 1] = "";
+	struct reason reason;
+	struct best best;
 	json_t *report;
 	int code;
 
@@ -166,15 +170,13 @@ int emad_view_open_best(struct emad_client *client, const char *model, const cha
 		return error_set(EMAD_EARGUMENT, "metric is NULL");
 	/* A better version may replace the best one between the two requests. */
 	while ((code = run_report_request(emad_scores_json, client, model, timeout_ms, &report)) == 0) {
-		const json_t *best =
-			json_object_get(json_object_get(json_object_get(report, "scores"), metric), "best");
-
-		(void)snprintf(kept, sizeof(kept), "%s", member_string(best, "model"));
-		(void)snprintf(profile, sizeof(profile), "%s", member_string(best, "profile"));
+		code = best_score_find(report, &request, &best, &reason);
 		json_decref(report);
-		if (!kept[0] || strcmp(kept, tried) == 0)
+		if (code)
+			return error_report(code, &reason);
+		if (strcmp(best.model, tried) == 0)
 			return error_set(EMAD_ENOVERSION, "'%s' has no stored best version by '%s'", model, metric);
-		code = emad_view_open(client, strcpy(tried, kept), profile, 0, timeout_ms, ret_view);
+		code = emad_view_open(client, strcpy(tried, best.model), best.profile, 0, timeout_ms, ret_view);
 		if (code != EMAD_ENOVERSION && code != EMAD_ENOMODEL)
 			break;
 	}

@@ -16,7 +16,7 @@ struct score_row {
 	json_t *value; /* a number, or null if the score is not finite */
 	/* This is the daemon's name for the scored version. If it is NULL, MODEL@STEP is used. */
 	const char *version;
-	bool is_lower_better;
+	json_t *lower;    /* a boolean, or null if the metric has no direction */
 	bool is_kept;     /* The scored version is on disk. */
 	bool lacks_shard; /* Some node lacks its shard of that version. */
 };
@@ -31,6 +31,8 @@ static int row_add(struct score_table *table, struct score_row row)
 		return 0;
 	if (!json_is_number(row.value))
 		row.value = json_null();
+	if (!json_is_boolean(row.lower))
+		row.lower = json_null();
 	while (place > 0 && table->rows[place - 1].step > row.step)
 		place--;
 	for (uint64_t i = place; i-- > 0 && table->rows[i].step == row.step;) {
@@ -71,7 +73,7 @@ int score_table_add_stored(struct score_table *table, const struct stored_node *
 			.name = json_string_value(json_array_get(item, 1)),
 			.profile = json_string_value(json_array_get(item, 2)),
 			.value = json_array_get(item, 3),
-			.is_lower_better = json_is_true(json_array_get(item, 4)),
+			.lower = json_array_get(item, 4),
 			.is_kept = is_kept,
 			.lacks_shard = has_own_shard && !is_kept,
 		};
@@ -92,7 +94,7 @@ static int reported_add(struct score_table *table, const char *name, const json_
 		.name = name,
 		.profile = json_string_value(json_object_get(item, "profile")),
 		.value = json_object_get(item, "value"),
-		.is_lower_better = member_is_true(metric, "lower"),
+		.lower = json_object_get(metric, "lower"),
 		.version = version,
 		.is_kept = version || array_has_number(shard_steps, step),
 		.lacks_shard = shard_steps && !array_has_number(shard_steps, step),
@@ -110,12 +112,13 @@ int score_table_add_report(struct score_table *table, const json_t *report)
 	json_object_foreach(json_object_get(report, "scores"), name, metric)
 	{
 		const json_t *best = json_object_get(metric, "best"), *rows = json_object_get(metric, "scores");
+		const json_t *extremes = json_object_get(metric, "extremes");
 
 		for (size_t i = 0; i < json_array_size(rows) && code == 0; i++)
 			code = reported_add(table, name, metric, json_array_get(rows, i), shard_steps);
-		/*
-		 * Add the best score and its fallback again, because only they say whether their versions are on disk.
-		 */
+		/* Add the best scores again, because only they say whether their versions are on disk. */
+		for (size_t i = 0; i < json_array_size(extremes) && code == 0; i++)
+			code = reported_add(table, name, metric, json_array_get(extremes, i), shard_steps);
 		if (code == 0)
 			code = reported_add(table, name, metric, best, shard_steps);
 		if (code == 0)
@@ -133,19 +136,28 @@ static bool is_better(const struct score_row *row, const struct score_row *other
 	return is_lower_better ? value < other_value : value > other_value;
 }
 
-/*
- * Returns the best row of the metric whose first row is `first`, or NULL if it has no finite value. If `is_kept` is
- * set, only versions on disk count.
- */
-static const struct score_row *best_row(const struct score_table *table, const struct score_row *first, bool is_kept)
+/* Which best score is wanted. */
+struct goal {
+	const struct score_row *first; /* of the metric */
+	const char *profile;           /* NULL: of all */
+	bool is_lower;
+};
+
+static bool is_of(const struct score_row *row, const char *name, const char *profile)
+{
+	return strcmp(row->name, name) == 0 && (!profile || strcmp(row->profile, profile) == 0);
+}
+
+/* Returns the best row, or NULL if no value is finite. If `is_kept` is set, only versions on disk count. */
+static const struct score_row *best_row(const struct score_table *table, struct goal goal, bool is_kept)
 {
 	const struct score_row *best = NULL;
 
-	for (const struct score_row *row = first; row < table->rows + table->count; row++) {
-		const bool counts = strcmp(row->name, first->name) == 0 && !json_is_null(row->value) &&
+	for (const struct score_row *row = goal.first; row < table->rows + table->count; row++) {
+		const bool counts = is_of(row, goal.first->name, goal.profile) && !json_is_null(row->value) &&
 				    ((row->is_kept && !row->lacks_shard) || !is_kept);
 
-		if (counts && (!best || is_better(row, best, first->is_lower_better)))
+		if (counts && (!best || is_better(row, best, goal.is_lower)))
 			best = row;
 	}
 	return best;
@@ -175,17 +187,53 @@ static json_t *version_report(const struct score_row *row, const char *model)
 	return with_member(row_report(row), "model", name);
 }
 
-static json_t *best_report(const struct score_table *table, const struct score_row *first, const char *model)
+static json_t *best_report(const struct score_table *table, struct goal goal, const char *model)
 {
-	const struct score_row *best = best_row(table, first, false), *kept = best_row(table, first, true);
+	const struct score_row *best = best_row(table, goal, false), *kept = best_row(table, goal, true);
 
 	if (!best)
 		return json_null();
-	if (kept && !is_better(best, kept, first->is_lower_better))
+	if (kept && !is_better(best, kept, goal.is_lower))
 		best = kept;
 	if (kept && kept != best && (table->unknown_step == 0 || kept->step < table->unknown_step))
 		return with_member(version_report(best, model), "fallback", version_report(kept, model));
 	return version_report(best, model);
+}
+
+/* Appends the best score of the goal's profile, if it has one. Returns 0, or -1 without memory. */
+static int extreme_append(json_t *extremes, const struct score_table *table, struct goal goal, const char *model)
+{
+	json_t *best = best_report(table, goal, model);
+
+	if (json_is_null(best))
+		return 0;
+	json_object_del(best, "fallback");
+	return json_array_append_new(extremes, with_member(best, "lower", json_boolean(goal.is_lower)));
+}
+
+/* Reports the metric whose first row is `first`, with an empty list of scores. */
+static json_t *metric_report(const struct score_table *table, const struct score_row *first, const char *model)
+{
+	const bool is_directed = !json_is_null(first->lower), is_lower = json_is_true(first->lower);
+	json_t *best = is_directed ? best_report(table, (struct goal){first, NULL, is_lower}, model) : json_null();
+	json_t *metric = json_pack("{sO so s[]}", "lower", first->lower, "best", best, "scores");
+	json_t *extremes = json_array(), *profiles = json_object();
+	int code = 0;
+
+	for (const struct score_row *row = first; row < table->rows + table->count && code == 0; row++) {
+		if (!is_of(row, first->name, NULL) || json_object_get(profiles, row->profile))
+			continue;
+		code = json_object_set_new(profiles, row->profile, json_true());
+		for (int lower = 1; lower >= 0 && code == 0; lower--)
+			if (!is_directed || lower == is_lower)
+				code = extreme_append(extremes, table, (struct goal){first, row->profile, lower},
+						      model);
+	}
+	if (code || !is_directed || json_object_size(profiles) > 1)
+		metric = with_member(metric, "extremes", code ? NULL : json_incref(extremes));
+	json_decref(extremes);
+	json_decref(profiles);
+	return metric;
 }
 
 json_t *score_table_report(const struct score_table *table, const char *model)
@@ -196,9 +244,7 @@ json_t *score_table_report(const struct score_table *table, const char *model)
 		const struct score_row *row = &table->rows[i];
 
 		if (!json_object_get(metrics, row->name))
-			metrics = with_member(metrics, row->name,
-					      json_pack("{sb so s[]}", "lower", row->is_lower_better, "best",
-							best_report(table, row, model), "scores"));
+			metrics = with_member(metrics, row->name, metric_report(table, row, model));
 		if (json_array_append_new(json_object_get(json_object_get(metrics, row->name), "scores"),
 					  row_report(row)) != 0) {
 			json_decref(metrics);

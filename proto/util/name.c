@@ -136,9 +136,24 @@ static int part_check(bool is_model, const char *part, size_t part_bytes, const 
 	return 0;
 }
 
+/* The bytes of a name without a suffix that consists of the mark and of 1 to count_max such digits. */
+static size_t suffix_cut(const char *name, size_t bytes, const char *mark, const char *digits, size_t count_max)
+{
+	size_t end = bytes;
+
+	while (end > 0 && bytes - end < count_max && name[end - 1] && strchr(digits, name[end - 1]))
+		end--;
+	if (end == bytes || end < strlen(mark) || memcmp(name + end - strlen(mark), mark, strlen(mark)) != 0)
+		return bytes;
+	return end - strlen(mark);
+}
+
 int model_name_check(const char *name, size_t bytes, struct reason *reason)
 {
-	int code = name_size_check("model", name, bytes, MODEL_NAME_BYTES_MAX, reason);
+	const size_t run_bytes =
+		suffix_cut(name, suffix_cut(name, bytes, "@", "0123456789", 20), "@run-", "0123456789abcdef", 16);
+	int code = name_size_check("model", name, bytes,
+				   run_bytes > RUN_NAME_BYTES_MAX ? RUN_NAME_BYTES_MAX : MODEL_NAME_BYTES_MAX, reason);
 	size_t begin = 0;
 
 	if (code)

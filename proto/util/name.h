@@ -11,7 +11,7 @@
 #include "proto/wire/status.h"
 
 /*
- * A model: 1..MODEL_NAME_BYTES_MAX bytes of [A-Za-z0-9._@+=:,-], blanks, and characters of any script that can be seen, in
+ * A model: 1..RUN_NAME_BYTES_MAX bytes, not counting "@run-ID" and "@STEP", of [A-Za-z0-9._@+=:,-], blanks, and characters of any script that can be seen, in
  * parts divided by '/', no part empty, "." or "..", or with a blank at an end. The last is no
  * ':'. STATUS_ENAME with a sentence that shows the name (made printable) and what is wrong.
  */

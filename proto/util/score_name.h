@@ -3,6 +3,7 @@
  */
 #pragma once
 
+#include <stdbool.h>
 #include <stddef.h>
 
 #include "proto/wire/status.h"
@@ -10,7 +11,7 @@
 enum { SCORE_NAME_BYTES_MAX = 128 };
 
 enum score_direction {
-	SCORE_UNKNOWN, /* the name has no word of a well-known metric */
+	SCORE_UNKNOWN, /* the name is not that of a well-known metric, or is negated or qualified */
 	SCORE_HIGHER,
 	SCORE_LOWER,
 };
@@ -21,5 +22,8 @@ enum score_direction {
  */
 int score_name_check(const char *name, size_t bytes, struct reason *reason);
 
-/* Guesses from the words in a name whether higher or lower values are better. */
+/* Infers whether higher or lower values are better, if all words of the name are well known: "val_loss", not "loss_ratio". */
 enum score_direction score_name_direction(const char *name);
+
+/* Whether a name looks like one of many with the other: "AP/cat" beside "AP/dog", but neither "AP" nor "AP/mean" beside it. */
+bool score_name_is_variant(const char *name, const char *other);

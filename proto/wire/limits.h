@@ -5,7 +5,8 @@
 #pragma once
 
 enum {
-	MODEL_NAME_BYTES_MAX = 200,   /* "run42/net" */
+	RUN_NAME_BYTES_MAX = 200,     /* "run42/net" */
+	MODEL_NAME_BYTES_MAX = 242,   /* the same with the longest suffixes: "run42/net@run-0123456789abcdef@1000" */
 	PROFILE_NAME_BYTES_MAX = 64,  /* "ema" */
 	TENSOR_NAME_BYTES_MAX = 512,  /* "encoder.layers.0.attn.q_proj.weight" */
 	SCHEDULE_BYTES_MAX = 256,     /* "yolo:decay=0.999,tau=2000" */

@@ -5,43 +5,45 @@
 
 #include "client/emactl/requests/fields.h"
 #include "client/emactl/requests/ask.h"
+#include "client/emactl/terminal/format_number.h"
 #include "client/emactl/terminal/suggestion.h"
 
 #include <stdio.h>
+#include <string.h>
 
-int best_find(const struct emactl *emactl, struct emad_client *client, const char *model, const char *name, struct best *ret_best)
+void best_note_abandoned(const struct emactl *emactl, const json_t *report, const char *model, const char *metric)
+{
+	const json_t *score = best_score_abandoned(report, metric);
+	const char *run = json_string_value(json_object_get(score, "run")), *archived = strstr(model, "@run-");
+	const struct suggestion export = {.options = {{"--run", run}, {"--best", metric}, {"-o", "abandoned.safetensors"}}};
+	char name[MODEL_NAME_BYTES_MAX + 1];
+
+	if (!run)
+		return;
+	snprintf(name, sizeof(name), "%.*s", archived ? (int)(archived - model) : MODEL_NAME_BYTES_MAX, model);
+	output_note(emactl, "A resume or rollback has abandoned a better %s: %s at step %" JSON_INTEGER_FORMAT ". %s writes that version.",
+		    json_string_value(json_object_get(score, "name")),
+		    format_real(json_number_value(json_object_get(score, "value")), 6).text,
+		    json_integer_value(json_object_get(score, "step")), emactl_command(emactl, "export", name, &export).quoted);
+}
+
+int best_find(const struct emactl *emactl, struct emad_client *client, const struct best_request *request, struct best *ret_best)
 {
 	char *json = NULL;
-	int code = ask_scores(client, model, emactl->timeout_ms, &json), status = 0;
-	const char *kept, *profile, *fallback;
+	int code = ask_scores(client, request->model, emactl->timeout_ms, &json);
+	struct reason reason;
 	json_error_t complaint;
-	json_t *answer, *best;
+	json_t *answer;
 
 	if (code)
 		return output_library_error(emactl, code);
 	answer = fields_parse(json, &complaint);
 	emad_free(json);
-	best = json_object_get(json_object_get(json_object_get(answer, "scores"), name), "best");
-	kept = json_string_value(json_object_get(best, "model"));
-	profile = json_string_value(json_object_get(best, "profile"));
-	fallback = json_string_value(json_object_get(json_object_get(best, "fallback"), "model"));
-	if (kept && profile) {
-		snprintf(ret_best->model, sizeof(ret_best->model), "%s", kept);
-		snprintf(ret_best->profile, sizeof(ret_best->profile), "%s", profile);
-	} else if (fallback) {
-		status = output_error(emactl, EMAD_ENOVERSION,
-		                      "the version of '%s' with the best %s is not on disk; the best one on disk is "
-		                      "'%s'. Pass that name instead of using --best",
-		                      model, name, fallback);
-	} else if (json_is_object(best)) {
-		status = output_error(emactl, EMAD_ENOVERSION,
-				      "the version of '%s' with the best %s is not on disk, so --best cannot be used",
-		                      model, name);
-	} else {
-		status = output_error(emactl, EMAD_ENOVERSION,
-		                      "'%s' has no best %s; %s lists the recorded scores",
-		                      model, name, emactl_command(emactl, "scores", model, NULL).quoted);
-	}
+	best_note_abandoned(emactl, answer, request->model, request->metric);
+	code = best_score_find(answer, request, ret_best, &reason);
 	json_decref(answer);
-	return status;
+	if (code == EMAD_ENOVERSION)
+		return output_error(emactl, code, "%s; %s lists the recorded scores", reason.text,
+				    emactl_command(emactl, "scores", request->model, NULL).quoted);
+	return code ? output_error(emactl, code, "--best: %s", reason.text) : 0;
 }

@@ -4,13 +4,10 @@
 #pragma once
 
 #include "client/emactl/emactl.h"
-#include "proto/wire/limits.h"
-
-/* A version that is on disk as a model of its own, and the average that earned the score. */
-struct best {
-	char model[MODEL_NAME_BYTES_MAX + 1];
-	char profile[PROFILE_NAME_BYTES_MAX + 1];
-};
+#include "client/runs/best_score.h"
 
 /* 0, or an exit status with the error printed. */
-int best_find(const struct emactl *emactl, struct emad_client *client, const char *model, const char *name, struct best *ret_best);
+int best_find(const struct emactl *emactl, struct emad_client *client, const struct best_request *request, struct best *ret_best);
+
+/* Says so if abandoned steps have a better score of the metric than the model's report of scores. */
+void best_note_abandoned(const struct emactl *emactl, const json_t *report, const char *model, const char *metric);

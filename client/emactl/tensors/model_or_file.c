@@ -55,7 +55,7 @@ static int text_check(const struct emactl *emactl, const char *text)
 		return 0;
 	return output_error(emactl, EMAD_ENAME,
 			    "the model's name is too long: at most %d bytes are allowed, and '%.*s...' has %zu",
-			    MODEL_NAME_BYTES_MAX, sentence_name_bytes(text), text, bytes);
+			    RUN_NAME_BYTES_MAX, sentence_name_bytes(text), text, bytes);
 }
 
 int model_or_file_split(const struct emactl *emactl, struct emad_client *client, const char *text,

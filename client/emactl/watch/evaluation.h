@@ -44,7 +44,7 @@ void evaluation_warn(const struct evaluation *evaluation, const char *format, ..
 void evaluation_warn_all(const struct evaluation *evaluation, const char *lines);
 
 /*
- * Whether lower is better for a metric: as the command line says, else as the run's scores do, else by the name, with a
- * warning if that is no well-known one. scores: that member of the daemon's answer, or NULL.
+ * Whether lower is better for a metric: as the command line says, else as the run's scores do, else by the name.
+ * scores: that member of the daemon's answer, or NULL.
  */
-bool evaluation_is_lower(const struct evaluation *evaluation, const struct metric *metric, const json_t *scores);
+bool evaluation_is_lower(const struct metric *metric, const json_t *scores);

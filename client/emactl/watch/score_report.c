@@ -24,24 +24,9 @@ int score_send(const struct version_wait *versions, const struct emad_score *sco
 	return code;
 }
 
-/* NULL: the daemon has not answered. */
-static json_t *scores_ask(const struct version_wait *versions)
-{
-	json_error_t complaint;
-	json_t *answer;
-	char *text;
-
-	if (emad_scores_json(versions->client, versions->model, versions->emactl->timeout_ms, &text))
-		return NULL;
-	answer = fields_parse(text, &complaint);
-	emad_free(text);
-	return answer;
-}
-
 int score_report(const struct version_wait *versions, const struct evaluation *evaluation, const struct emad_score *version,
                  const char *profile_name)
 {
-	json_t *answer = evaluation->metric_count > 0 ? scores_ask(versions) : NULL;
 	struct emad_score repeated = {0}; /* the last best score, else the last that is kept */
 	struct emad_scored written = {0};
 	bool has_best = false;
@@ -58,8 +43,6 @@ int score_report(const struct version_wait *versions, const struct evaluation *e
 		score.value = metric->value;
 		score.is_followed = true;
 		score.order = metric->order;
-		if (answer)
-			score.order = evaluation_is_lower(evaluation, metric, json_object_get(answer, "scores")) ? EMAD_SCORE_LOWER : EMAD_SCORE_HIGHER;
 		code = score_send(versions, &score, &scored, NULL);
 		if (code == EMAD_ENAME) {
 			status = output_library_error(versions->emactl, code);
@@ -84,6 +67,5 @@ int score_report(const struct version_wait *versions, const struct evaluation *e
 		evaluation_warn(evaluation, "the scores of step %" PRIu64 " may not be on disk: %s", repeated.step, emad_error());
 	else if (written.warning[0])
 		evaluation_warn(evaluation, "%s", written.warning);
-	json_decref(answer);
 	return status;
 }

@@ -67,7 +67,7 @@ class ModelWarning(EmadWarning):
 
 
 class MetricWarning(EmadWarning):
-    """A metric could not be read or stored, or emad had to guess its direction."""
+    """A metric could not be read or stored."""
 
 
 def warn(text: str, category: type[EmadWarning] = EmadWarning) -> None:

@@ -144,6 +144,24 @@ bool steps_name_write(const struct stored_directory *version, char ret_name[MODE
 	       run_name_write(model, version->summary.run.id, run) && version_name_write(run, step, ret_name);
 }
 
+bool steps_step_name_write(const struct service *service, const char *run, uint64_t step,
+			   char ret_name[MODEL_NAME_BYTES_MAX + 1])
+{
+	const struct stored_directory *version;
+	char by_id[MODEL_NAME_BYTES_MAX + 1];
+
+	if (!version_name_write(run, step, ret_name))
+		return false;
+	if (!steps_is_trained(service, ret_name))
+		return true;
+	version = steps_version(service, run, step);
+	if (version)
+		return steps_name_write(version, ret_name);
+	return steps_checkpoint(service, run, step) &&
+	       run_name_write(run, catalog_directory(service, run)->summary.run.id, by_id) &&
+	       version_name_write(by_id, step, ret_name);
+}
+
 bool steps_name_archived(const struct service *service, const struct viewer *viewer, const char *model, uint64_t step,
 			 struct reason *reason)
 {

@@ -38,6 +38,10 @@ bool steps_is_trained(const struct service *service, const char *name);
 /* Writes the name that means a version whichever run is current. False: it would be too long. */
 bool steps_name_write(const struct stored_directory *version, char ret_name[MODEL_NAME_BYTES_MAX + 1]);
 
+/* Writes a name that reads a step of the run: "RUN@STEP", unless another run is called so. False: there is none. */
+bool steps_step_name_write(const struct service *service, const char *run, uint64_t step,
+			   char ret_name[MODEL_NAME_BYTES_MAX + 1]);
+
 /* Appends to a message which archived run of a model has the step. False: none has it. */
 bool steps_name_archived(const struct service *service, const struct viewer *viewer, const char *model, uint64_t step,
 			 struct reason *reason);

@@ -34,7 +34,7 @@ static int name_read(const char *text, size_t count, const char *what, char *nam
 	*ret_bytes = strlen(decoded);
 	if (*ret_bytes >= capacity)
 		return reason_set(reason, STATUS_ENAME, "the %s name in the path is longer than %zu bytes", what,
-		                  capacity - 1);
+		                  capacity - 1 < RUN_NAME_BYTES_MAX ? capacity - 1 : RUN_NAME_BYTES_MAX);
 	strcpy(name, decoded);
 	return 0;
 }

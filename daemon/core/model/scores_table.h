@@ -8,7 +8,7 @@
 
 struct score_metric {
 	char name[SCORE_NAME_BYTES_MAX + 1];
-	bool is_lower_better;
+	enum score_direction direction;
 	uint32_t row_count; /* 0: this place in `metrics` is free */
 };
 
@@ -18,7 +18,6 @@ struct score_row {
 	uint32_t metric; /* index in `metrics` */
 	char profile[PROFILE_NAME_BYTES_MAX + 1];
 	char value_text[SCORE_TEXT_BYTES];
-	uint32_t text_bytes; /* of the row as JSON, without the metric's direction */
 };
 
 struct scores {

@@ -37,6 +37,7 @@ static bool row_decode(const json_t *row, struct score *ret_score)
 		.profile = json_string_value(profile),
 		.value = json_is_number(value) ? json_number_value(value) : (double)NAN,
 		.is_lower_better = json_is_true(json_array_get(row, 4)),
+		.is_undirected = json_is_null(json_array_get(row, 4)),
 	};
 	return ret_score->name && score_name_check(ret_score->name, json_string_length(name), NULL) == 0 &&
 	       ret_score->profile && profile_name_check(ret_score->profile, json_string_length(profile), NULL) == 0;
@@ -88,6 +89,11 @@ static void name_escape(const char *name, char *ret_text)
 	*ret_text = '\0';
 }
 
+const char *scores_lower_text(enum score_direction direction)
+{
+	return direction == SCORE_UNKNOWN ? "null" : direction == SCORE_LOWER ? "true" : "false";
+}
+
 /* The rows are put together from their strings, because printf would take a third of a validation's time. */
 static void rows_write(const struct scores *scores, FILE *file)
 {
@@ -104,7 +110,7 @@ static void rows_write(const struct scores *scores, FILE *file)
 			(void)snprintf(head, sizeof head, ",[%" PRId64 ",\"", (int64_t)row->step);
 		end = stpcpy(stpcpy(stpcpy(text, head + (i == 0)), names[row->metric]), "\",\"");
 		end = stpcpy(stpcpy(stpcpy(end, row->profile), "\","), row->value_text);
-		stpcpy(end, scores->metrics[row->metric].is_lower_better ? ",true" : ",false");
+		stpcpy(stpcpy(end, ","), scores_lower_text(scores->metrics[row->metric].direction));
 		fputs(text, file);
 		if (row->branch != 0)
 			fprintf(file, ",%" PRId64, (int64_t)row->branch);
@@ -115,8 +121,8 @@ static void rows_write(const struct scores *scores, FILE *file)
 /* Writes the versions of the best scores that are not kept, because a checkpoint may have them. */
 static void versions_write(const struct scores *scores, FILE *file)
 {
-	struct score best[SCORE_NAME_COUNT_MAX];
-	const size_t count = scores_list_best(scores, best);
+	struct score best[2 * SCORE_NAME_COUNT_MAX];
+	const size_t count = scores_list_extremes(scores, best);
 	bool has_any = false;
 
 	for (size_t b = 0; b < count; b++) {

@@ -11,6 +11,8 @@
 
 #include <stdio.h>
 
+#include "proto/util/score_name.h"
+
 struct json_t;
 struct scores;
 
@@ -19,3 +21,6 @@ int scores_decode(const struct json_t *object, struct scores **ret_scores);
 
 /* Writes without jansson, because the saved state is written at each score, and jansson takes ten times as long. */
 void scores_write(const struct scores *scores, FILE *file);
+
+/* Whether lower is better, as JSON. */
+const char *scores_lower_text(enum score_direction direction);

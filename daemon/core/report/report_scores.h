@@ -17,7 +17,8 @@ struct service;
  * Writes the member "scores". For each name it has whether lower ones are better, all scores, and the best one. Its
  * "model" is the name under which that version is on disk; null: it is not there.
  */
-void report_scores_write(bool *whole, const struct service *service, const char *model, const struct scores *scores, FILE *file);
+void report_scores_write(bool *whole, const struct service *service, const char *model, const struct model_facts *metadata,
+			 FILE *file);
 
 /*
  * {"scores": ...}, for trainers that poll. If only this node has its shard of the model, "shard_steps" lists the scored

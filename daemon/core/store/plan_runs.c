@@ -165,6 +165,15 @@ static bool is_foreign(const struct store_plan *plan, const struct stored_direct
 	return has_others;
 }
 
+static bool has_own_run(const struct inventory *inventory, const struct store_job *job)
+{
+	for (size_t i = inventory_seek(inventory, job->name, 0); i < inventory_end(inventory, job->name); i++)
+		if (inventory->items[i]->kind == STORED_CHECKPOINTS && inventory->items[i]->state == STORED_KNOWN &&
+		    !stored_is_version(inventory->items[i]))
+			return true;
+	return false;
+}
+
 /* Whether a directory of the survey is to be deleted. */
 static bool is_selected(const struct store_plan *plan, const struct stored_directory *directory)
 {
@@ -174,6 +183,9 @@ static bool is_selected(const struct store_plan *plan, const struct stored_direc
 		return false;
 	if (job->kind == JOB_DELETE)
 		return inventory_find(&job->deletion.expected, directory) != SIZE_MAX;
+	/* A run that is called like a version does not take that version along. */
+	if (stored_is_version(directory) && strcmp(directory->model, job->name) == 0)
+		return !has_own_run(&plan->survey->inventory, job);
 	/* "MODEL@STEP" is a model of its own if somebody has continued training from it, or if that cannot be ruled
 	 * out. */
 	return strcmp(directory->model, job->name) == 0 || stored_is_version(directory) ||

@@ -77,7 +77,7 @@ static void run_begin(struct store_plan *plan)
 	(void)stored_name_parse(name, &staging);
 	plan_archive(plan, plan_find_like(plan, &staging), save->run.id);
 	plan_add(plan, (struct plan_step){.kind = PLAN_WRITE}, staging.name, NULL);
-	if (save->as == SAVE_ARCHIVED_RUN)
+	if (save->as == SAVE_ARCHIVED_RUN || save->is_beside)
 		plan_rename_archived(plan, &staging, name);
 	else
 		plan_put_in_place(plan, staging.name, save->as == SAVE_VERSION ? save->run.id : 0);
@@ -96,14 +96,14 @@ void plan_save(struct store_plan *plan)
 {
 	const struct job_save *save = &plan->job->save;
 	const struct stored_directory *there =
-		save->as == SAVE_ARCHIVED_RUN ? NULL : plan_find(plan, plan->job->directory);
+		save->as == SAVE_ARCHIVED_RUN || save->is_beside ? NULL : plan_find(plan, plan->job->directory);
 
 	if (there && there->checkpoint_count == 0 && plan_fail_unreadable(plan, there))
 		return;
 	if (save->as == SAVE_CHECKPOINT && !holds_ancestor(there, save) &&
 	    !plan_check_owner(plan, save->run.id, save->is_first))
 		return;
-	if (save->as == SAVE_ARCHIVED_RUN || replaces(there, save))
+	if (save->as == SAVE_ARCHIVED_RUN || save->is_beside || replaces(there, save))
 		run_begin(plan);
 	else
 		run_continue(plan, there);

@@ -176,6 +176,8 @@ def test_tune_names_the_command_that_exports_a_better_version(each_job: Job) -> 
 
 def test_hints_list_what_the_jobs_daemon_has(each_job: Job) -> None:
     old = each_job.train(3)
+    with each_job.client.view(NAME) as view:
+        view.score(old_loss=0.5)
     each_job.train(2)
     with each_job.client.view(NAME) as view:
         view.score(val_loss=0.5)
@@ -185,7 +187,7 @@ def test_hints_list_what_the_jobs_daemon_has(each_job: Job) -> None:
         (["rollback", "--aside", "--dry-run"], old),
         (["remove", "--run", "x"], old),
         (["remove", "--run", "0123456789abcdef"], old),
-        (["export", "--run", old, "--best", "loss", "-o", "file"], old),
+        (["export", "--run", old, "--best", "loss", "-o", "file"], "old_loss"),
         (["export", "--best", "loss", "-o", "file"], "val_loss"),
     ]:
         assert listed in each_job.shell.follow(each_job.emactl(*mistake, "--", NAME).stderr).stdout

@@ -68,7 +68,6 @@ def test_whatever_hands_out_a_best_version_names_its_profile(client, daemon, ema
     assert ": profile raw, " in run("export", name, *export).stdout
     other = run("export", name, "ema", *export)
     assert ": profile ema, " in other.stdout
-    assert "is 'raw', but you are exporting" in other.stderr
     assert "accuracy=raw" in shown(emactl, daemon.url, "history", name)
     finish(client, name, resume="never")
     client.checkpoint(name)

@@ -29,7 +29,8 @@ def read_all(ema, client):
     views = [client.view(ema.name, best="late"), client.view(ema.name, best="loss")]
     views += [client.view(ema.name, step=8), client.view(f"{ema.name}@8")]
     os.mkdir(directory := f"tune-{dist.get_rank()}")
-    tuned = client.tune(ema.name, lambda weights: float(weights["up.weight"].sum()), trials=3, directory=directory)
+    options = {"lower": True, "trials": 3, "directory": directory}
+    tuned = client.tune(ema.name, lambda weights: float(weights["up.weight"].sum()), **options)
     return [row["step"] for row in client.scores(ema.name)["loss"]["scores"]], list(map(total, views)), tuned.best
 
 

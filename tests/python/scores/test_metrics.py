@@ -72,14 +72,6 @@ def test_a_metric_is_found_far_from_the_end_of_a_long_output(watch, client, name
     assert latest(client, name) == {"accuracy": (0.25, False)}
 
 
-def test_watch_remarks_only_on_a_direction_that_the_name_does_not_give(watch):
-    assert [f"{score}=max" in watch("echo 1", "--score", score).stderr for score in ("loss", "skill", "skill")] == [
-        False,
-        True,
-        False,
-    ]
-
-
 def test_watch_rejects_a_name_before_it_evaluates(watch, tmp_path):
     assert watch(f"touch {tmp_path}/ran", "--score", "a\tb").returncode == 64 and not (tmp_path / "ran").exists()
 
@@ -92,9 +84,9 @@ def test_a_guessed_direction_is_announced_once_per_run(score, push, client, name
             score(
                 {"bits_per_byte": 1, "accuracy": 1, "skill": 1, "rank": 1}, lower={"rank": True} if step == 2 else None
             )
-    (warning,), (record,) = caught, caplog.records
-    assert warning.category is emad.MetricWarning and record.levelno == logging.INFO
-    assert [key in str(warning.message) for key in ("skill", "accuracy", "rank")] == [True, False, False]
+    record, warning = caplog.records
+    assert not caught and (record.levelno, warning.levelno) == (logging.INFO, logging.WARNING)
+    assert [key in warning.getMessage() for key in ("skill", "accuracy", "rank")] == [True, False, False]
     assert [key in record.getMessage() for key in ("bits_per_byte", "accuracy", "rank")] == [True, True, False]
     assert {key for key, (_, lower) in latest(client, name).items() if lower} == {"bits_per_byte", "rank"}
 

@@ -165,8 +165,8 @@ def test_names_tell_which_scores_are_better_and_nan_is_never_the_best(reached, t
     score(reached, name, **{"accuracy": 0.1, "val/loss": 2, "places": 2, "FID50k": 2, "rank": 2})
     scores = reached.scores(name)
     assert [row["value"] for row in scores["accuracy"]["scores"]] == [None, 0.1]
-    best = {key: row["best"]["step"] for key, row in scores.items()}
-    assert best == {"accuracy": 2, "val/loss": 2, "places": 1, "FID50k": 2, "rank": 2}
+    best = {key: row["best"] and row["best"]["step"] for key, row in scores.items()}
+    assert best == {"accuracy": 2, "val/loss": 2, "places": None, "FID50k": 2, "rank": 2}
 
 
 def test_the_profile_that_earned_it_is_opened(reached, trainer, name):
@@ -257,7 +257,7 @@ def test_watched_versions_can_be_scored_late_and_by_two(reached, trainer, name):
     push(trainer, *range(2, 12))
     views[0].score(accuracy=0.9)
     views[1].score(speed=10)
-    assert raw_value(reached, name, "accuracy") == raw_value(reached, name, "speed") == (1, 1)
+    assert raw_value(reached, name, "accuracy") == raw_value(reached, name, "speed=max") == (1, 1)
 
 
 @pytest.mark.parametrize("goes_on", [True, False])
@@ -313,7 +313,7 @@ def test_a_score_waits_for_a_daemon_that_is_started_anew(emactl, own_daemon, rea
         "--until-step",
         "1",
         "--score",
-        "speed",
+        "speed=max",
         "--exec",
     ]
     with subprocess.Popen(

@@ -1,4 +1,4 @@
-"""Under the service a user's runs are that user's own, until a setting shares them: each identity, request and route."""
+"""Under the service a user's runs are that user's own, until a setting shares them: each identity and request."""
 
 import contextlib
 import errno

@@ -66,7 +66,7 @@ def _key(model: str) -> tuple[int, int, str]:
 def _is_readable(client: Any, model: str, step: int) -> bool:
     try:
         metrics = _scores.read(client, model).values()
-        bests = (metric["best"] for metric in metrics if metric["best"])
+        bests = (best for metric in metrics for best in (metric["best"], *metric.get("extremes", ())) if best)
         for version in {best["model"] for best in bests if best["step"] == step and best["model"]}:
             client.view(version, tensors=[]).close()
     except (NoModelError, NoVersionError, ManifestError):

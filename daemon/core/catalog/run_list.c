@@ -81,23 +81,19 @@ static void kinds_set(struct run_list *runs, const struct run_identity *resident
 }
 
 /*
- * Marks the named archived run with the most updates. Abandoned steps are marked as well while they reach further than any other
- * run: somebody may have resumed a finished run from an early checkpoint by mistake.
+ * Marks abandoned steps while they reach further than any other run: somebody may have resumed a finished run from an early
+ * checkpoint by mistake.
  */
 static void longest_mark(struct run_list *runs)
 {
-	struct stored_run *archived = NULL, *overall = NULL;
+	struct stored_run *overall = NULL;
 
 	for (struct stored_run *run = runs->items; run < runs->items + runs->count; run++) {
 		if (summary_of(run)->unnamed || summary_of(run)->handed_over)
 			continue;
 		if (!overall || summary_of(run)->updates > summary_of(overall)->updates)
 			overall = run;
-		if (run->kind == RUN_ARCHIVED && (!archived || summary_of(run)->updates > summary_of(archived)->updates))
-			archived = run;
 	}
-	if (archived)
-		archived->is_longest = true;
 	if (overall && overall->kind == RUN_ABANDONED)
 		overall->is_longest = true;
 }

@@ -16,7 +16,7 @@ struct stored_run {
 	const struct stored_directory *directory; /* of its checkpoints; borrowed from the inventory */
 	enum run_kind kind;
 	uint64_t bytes, marked_bytes; /* of all directories that it owns */
-	bool is_longest;              /* the archived run of its name that the default limits never delete */
+	bool is_longest;              /* abandoned steps that reach further than any other run of the name */
 	/*
 	 * Another run has the same id and a later version. This one is what a deleted branch has left: marked checkpoints from before
 	 * its resume. Or it is the staged first checkpoint of the run in memory. It cannot be chosen, and is not listed, until the other

@@ -39,6 +39,9 @@ enum keeper cleanup_other_keeper(const struct service *service, const struct mod
 /* Drops a version in the catalog for lack of room. is_urgent: it is deleted now, even if a manifest needs it. */
 void cleanup_give_up(struct service *service, const struct instant *now, const struct stored_directory *version, bool is_urgent);
 
+/* Leaves the archived runs of a model's name their newest checkpoint, marked ones and milestones. Abandoned steps keep theirs. */
+void cleanup_archived(struct service *service, const struct instant *now, const struct model *model);
+
 /* Deletes one of a run's older checkpoints. */
 void cleanup_checkpoint(struct service *service, const struct instant *now, const struct stored_directory *run,
 			const struct generation_name *name);

@@ -1,5 +1,7 @@
 """best= gives the version that was asked for, whatever the metric, the profile and the run are called."""
 
+from __future__ import annotations
+
 import json
 import logging
 from pathlib import Path

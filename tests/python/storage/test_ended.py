@@ -143,6 +143,39 @@ def test_unnamed_models_stay_below_their_limit_and_named_ones_stay(process):
         assert sorted(rows(client)) == ["Net-3", "Net-4", "named"]
 
 
+def test_the_default_limits_take_no_named_run_and_no_better_score(process):
+    def train(name, losses, start_step=0, **options):
+        with client.trainer(name, WEIGHTS, profiles=PROFILES, **options) as trainer:
+            for step, loss in enumerate(losses, start_step + 1):
+                trainer.push(step, WEIGHTS, wait=True)
+                with client.view(name) as view:
+                    view.score(loss=loss)
+                client.checkpoint(name)
+
+    process.start()
+    with emad.Client(process.url, timeout=WAIT_SECONDS) as client:
+        for length in (4, 1, 2, 1):
+            train("rerun", [1] * length, resume="never")
+        for name, abandoned in (("worse", 7), ("better", 1)):
+            train(name, [5, abandoned])
+            client.rollback(name, 1)
+            train(name, [6, 6], 1)
+        train("Net-1", [1], unnamed=True)
+    assert process.stop() == 0
+    archived = (process.directory / "state" / "checkpoints").glob("rerun%%old-*")
+    assert [len(list(path.glob("0*"))) for path in archived] == [1, 1, 1]
+    settings(process, "[checkpoint]\nunnamed-age=1ms\n")
+    process.start()
+    with emad.Client(process.url, timeout=WAIT_SECONDS) as client:
+        client.list()
+        process.logged("(unnamed-age=)", 2)
+    assert process.stop() == 0
+    process.start()
+    with emad.Client(process.url, timeout=WAIT_SECONDS) as client:
+        left = {name: len(client.history(name)["archived"]) for name in rows(client)}
+    assert left == {"rerun": 3, "worse": 0, "better": 1}
+
+
 def test_emactl_shows_what_is_on_disk_and_gives_it_back(process, emactl):
     def ask(*arguments):
         result = subprocess.run(

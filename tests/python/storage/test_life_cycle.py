@@ -151,7 +151,7 @@ def test_a_reader_that_falls_back_to_an_earlier_attempt_is_caught(tmp_path, read
 
 def test_a_daemon_that_deletes_an_archived_run_unasked_is_caught(tmp_path):
     """It has a limit of which the reference does not know."""
-    with Episode(tmp_path / "episode", 1, hidden_settings="unnamed-max=1\n") as episode:
+    with Episode(tmp_path / "episode", 1, hidden_settings="ended-max=1\n") as episode:
         do(episode, *["start", "train", "checkpoint", "end_trainer"] * 4)
         checks.wait_until(lambda: len(checks.archived_ids(episode)) < 3, "the limit to delete a run")
         with pytest.raises(AssertionError, match="archived are"):

@@ -43,12 +43,12 @@ class Host:
         with as_user(uid), emad.Client(self.daemon.url, WAIT_SECONDS) as client:
             yield client
 
-    def train(self, uid, name, steps=1, schedule=EMA, is_scored=False):
+    def train(self, uid, name, steps=1, schedule=EMA, is_scored=False, **options):
         """Runs a job until its files are written or refused, and returns its warnings and a refusal."""
         name = f"{NAMES[uid]}-{name}"
         with warnings.catch_warnings(record=True) as heard, self.client(uid) as client:
             warnings.simplefilter("always")
-            with client.trainer(name, weights(0), profiles={"ema": schedule}, resume="never") as trainer:
+            with client.trainer(name, weights(0), profiles={"ema": schedule}, resume="never", **options) as trainer:
                 for step in range(1, steps + 1):
                     trainer.push(step, weights(step), wait=True)
                     if is_scored:
@@ -155,11 +155,10 @@ def test_a_limit_takes_from_the_user_who_has_most(host, setting):
     host.start()
     for uid, count in (ALICE, 3), (BOB, 8):
         for _ in range(count):
-            host.train(uid, "net")
+            host.train(uid, "net", unnamed=setting == "unnamed-max")
     host.daemon.stop()
     before = host.runs(ALICE)
-    # unnamed-max counts neither a name's current run nor its longest archived one.
-    host.start(checkpoint=f"{setting}={int((3.5 if setting == 'unnamed-max' else 7.5) * VERSION)}")
+    host.start(checkpoint=f"{setting}={int(7.5 * VERSION)}")
     with host.client(BOB) as client:
         client.list()
     until(lambda: len(host.runs(BOB)) == 4)

@@ -405,16 +405,12 @@ def deletable(episode):
         for run in reference.runs:
             if run.marks or run.is_spared or not run.newest.updates:
                 continue
+            # Abandoned steps are spared while no run of the name is longer: the resume may have been a mistake.
+            lengths = [other.newest.updates for other in reference.archived if not other.is_spared]
             if name == "unnamed":
                 yield (0, 0), name, run
-            elif reference.kind_of(run) == "abandoned":
-                # They are spared while no run of the name is longer: the resume may have been a mistake.
-                if any(
-                    other.newest.updates > run.newest.updates for other in reference.archived if not other.is_spared
-                ):
-                    yield (1, 0), name, run
-            elif run is not reference.current and run not in reference.longest_archived():
-                yield (2, run.newest.updates), name, run
+            elif not reference.is_result(run) and max(lengths) > run.newest.updates:
+                yield (1, 0), name, run
 
 
 def archived_ids(episode):
@@ -441,12 +437,8 @@ def limit_followed_the_rules(episode, setting, log):
         missing = [
             run for run in reference.runs if id_of(episode, run) not in rows.keys() - reused and run not in trimmed
         ]
-        longest = set(reference.longest_archived())
-        if name != "unnamed" and (
-            any(run is reference.current or run.is_spared for run in missing + trimmed)
-            or (longest and longest <= set(missing + trimmed))
-        ):
-            assert setting.startswith("ended"), f"{setting} has taken the current or the longest archived run of {name}"
+        if name != "unnamed" and any(reference.is_result(run) and run.newest.updates for run in missing + trimmed):
+            assert setting.startswith("ended"), f"{setting} has taken a result of {name}"
             has_taken_protected = True
         for run in missing:
             assert not run.marks, f"a limit has taken a marked checkpoint of {name}"

@@ -96,10 +96,9 @@ def sweeps(episode, _):
     weights = {"w": np.zeros(exposed // 4 + 1, np.float32)}
     with heard(), emad.Client(episode.address, token_file=episode.token) as colleague:
         for _ in range(4):
-            with colleague.trainer("sweep", weights, resume="never") as trainer:
+            with colleague.trainer("sweep", weights, resume="never", unnamed=True) as trainer:
                 trainer.push(500, weights, wait=True)
             colleague.checkpoint("sweep")
-        # The limit counts neither the current run nor the longest archived one.
         limit = 2 * min(row["bytes"] for row in colleague.history("sweep")["archived"]) - 1
     episode.shut_down()
     episode.run_with_limit("unnamed-max", limit)

@@ -367,7 +367,9 @@ class Name:
         self.archived = [run for run in runs if longest[run.writer] is run]
         self.hidden = [run for run in runs if longest[run.writer] is not run]
 
-    def longest_archived(self) -> list[Run]:
-        """One of these survives the default limits (rule 1). Abandoned steps are not a run."""
-        runs = [run for run in self.archived if self.kind_of(run) == "run" and not run.is_spared]
-        return [run for run in runs if run.newest.updates == max(other.newest.updates for other in runs)]
+    def is_result(self, run: Run) -> bool:
+        """The default limits spare a named run, and abandoned steps with a better score than it has (rule 1)."""
+        if run.is_spared or self.kind_of(run) == "run":
+            return True
+        own = next(other for other in self.runs if other.origin is run.origin)
+        return max(run.scores.values(), default=-np.inf) > max(own.scores.values(), default=-np.inf)

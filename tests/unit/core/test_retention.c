@@ -274,7 +274,7 @@ START_TEST(a_limit_takes_from_the_owner_who_has_most)
 
 		for (size_t i = 0; i < count; i++)
 			runs[i] = (struct retained){
-				.class = is_ended ? RETAINED_PROTECTED : RETAINED_ARCHIVED,
+				.class = is_ended ? RETAINED_PROTECTED : RETAINED_ABANDONED,
 				.owner = (uintptr_t)(rand_r(&seed) % (1 + round % 3)),
 				.bytes = 1 + (uint64_t)rand_r(&seed) % 9,
 				.changed_us = i,

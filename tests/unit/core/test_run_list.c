@@ -132,7 +132,7 @@ START_TEST(abandoned_steps_are_protected_only_while_they_reach_furthest)
 	for (int has_passed = 0; has_passed < 2; has_passed++, current->summary.updates = 60) {
 		list(NULL);
 		ck_assert(runs.items[1].is_longest == !has_passed);
-		ck_assert(!runs.items[2].is_longest && runs.items[3].is_longest);
+		ck_assert(!runs.items[2].is_longest && !runs.items[3].is_longest);
 	}
 }
 END_TEST
@@ -190,7 +190,7 @@ START_TEST(a_leftover_that_is_not_listed_does_not_make_its_run_an_abandoned_one)
 	(void)put("m%%old-200", fresh(1), 1, 1);
 	list(NULL);
 	ck_assert(runs.items[0].is_shadowed);
-	ck_assert(runs.items[1].kind == RUN_ARCHIVED && runs.items[1].is_longest);
+	ck_assert(runs.items[1].kind == RUN_ARCHIVED);
 }
 END_TEST
 
@@ -221,14 +221,14 @@ END_TEST
 /* Six runs of ten bytes each, 6 to 1 hours old. wanted: the verdict of each as a digit. */
 static void verdicts_expect(struct retention_limits limits, const char *wanted)
 {
-	static const enum retention_class classes[] = { RETAINED_PROTECTED, RETAINED_ARCHIVED, RETAINED_ARCHIVED,
+	static const enum retention_class classes[] = { RETAINED_PROTECTED, RETAINED_ABANDONED, RETAINED_ABANDONED,
 		                                        RETAINED_ABANDONED, RETAINED_UNNAMED,  RETAINED_UNNAMED };
 	enum { COUNT = sizeof classes / sizeof classes[0] };
 	struct retained items[COUNT];
 	char got[COUNT + 1] = "";
 
 	for (uint64_t i = 0; i < COUNT; i++)
-		items[i] = (struct retained){ .key = &got[i], .class = classes[i], .bytes = 10, .updates = 100 - i,
+		items[i] = (struct retained){ .key = &got[i], .class = classes[i], .bytes = 10,
 			                      .changed_us = NOW_US - (COUNT - i) * HOUR_MS * 1000 };
 	limits.wall_us = NOW_US;
 	retention_decide(items, COUNT, &limits);
@@ -237,21 +237,21 @@ static void verdicts_expect(struct retention_limits limits, const char *wanted)
 	ck_assert_str_eq(got, wanted);
 }
 
-START_TEST(the_default_limits_take_unnamed_runs_then_abandoned_steps_then_the_shortest)
+START_TEST(the_default_limits_take_unnamed_runs_then_abandoned_steps)
 {
 	verdicts_expect((struct retention_limits){ 0 }, "000000");
 	verdicts_expect((struct retention_limits){ .unnamed_bytes_max = 50 }, "000000");
 	verdicts_expect((struct retention_limits){ .unnamed_bytes_max = 49 }, "000010");
-	verdicts_expect((struct retention_limits){ .unnamed_bytes_max = 20 }, "000111");
-	verdicts_expect((struct retention_limits){ .unnamed_bytes_max = 10 }, "001111");
-	verdicts_expect((struct retention_limits){ .unnamed_bytes_max = 1 }, "001111");
+	verdicts_expect((struct retention_limits){ .unnamed_bytes_max = 20 }, "010011");
+	verdicts_expect((struct retention_limits){ .unnamed_bytes_max = 10 }, "011011");
+	verdicts_expect((struct retention_limits){ .unnamed_bytes_max = 1 }, "011011");
 	verdicts_expect((struct retention_limits){ .unnamed_age_ms = 5 * HOUR_MS / 2 }, "022200");
 }
 END_TEST
 
 START_TEST(only_the_ended_limits_take_protected_runs_and_those_last)
 {
-	verdicts_expect((struct retention_limits){ .ended_bytes_max = 20 }, "003333");
+	verdicts_expect((struct retention_limits){ .ended_bytes_max = 20 }, "033033");
 	verdicts_expect((struct retention_limits){ .ended_bytes_max = 1 }, "033333");
 	verdicts_expect((struct retention_limits){ .ended_age_ms = 9 * HOUR_MS / 2 }, "440000");
 	verdicts_expect((struct retention_limits){ .unnamed_bytes_max = 40, .ended_bytes_max = 40 }, "000013");
@@ -274,7 +274,7 @@ int main(void)
 	tcase_add_test(tcase, a_leftover_that_is_not_listed_does_not_make_its_run_an_abandoned_one);
 	tcase_add_test(tcase, a_replaced_branch_at_step_0_does_not_make_its_run_an_abandoned_one);
 	tcase_add_loop_test(tcase, versions_and_archived_runs_have_the_base_of_their_model, 0, 4);
-	tcase_add_test(tcase, the_default_limits_take_unnamed_runs_then_abandoned_steps_then_the_shortest);
+	tcase_add_test(tcase, the_default_limits_take_unnamed_runs_then_abandoned_steps);
 	tcase_add_test(tcase, only_the_ended_limits_take_protected_runs_and_those_last);
 	return run_suite(suite_of(tcase));
 }

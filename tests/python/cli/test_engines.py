@@ -93,7 +93,7 @@ def test_a_publisher_ends_although_an_engine_never_does(training, publish, talks
         lines = engine_lines(publisher)
         assert publisher.returncode == UNAVAILABLE
         errors = {line["error"] for line in lines if f":{port}/" in line["url"]}
-        late = f"127.0.0.1:{port}{PATH} has not answered in full within "
+        late = f"127.0.0.1:{port}/pause_generation has not answered in full within "
         assert errors and all(error.startswith(late) and "raise --notify-timeout" in error for error in errors)
         server.shutdown(socket.SHUT_RDWR)
     other.wait(PATH, weight_version="000001")
@@ -221,7 +221,7 @@ def test_an_engine_that_comes_back_late_goes_on_with_the_newest_version(training
     engine.wait(PATH, weight_version="000002")
     training.push(3)
     assert engine_lines(publisher)[-1]["number"] == 3
-    assert [body["weight_version"] for _, body in engine.told] == ["000002", "000003"]
+    assert [body["weight_version"] for path, body in engine.told if path == PATH] == ["000002", "000003"]
     engine.shutdown()
     engine.server_close()
 

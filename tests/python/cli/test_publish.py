@@ -460,7 +460,7 @@ def test_engines_are_told_each_in_its_words(training, publish, run, name, like, 
     loading.wait("/update_weights_from_disk", model_path=f"{to}/weight_v000004")
     rest = publisher.communicate(timeout=WAIT_SECONDS)[0]
     assert publisher.returncode == 0 and "secret" not in rest
-    assert [body["model_path"][-1] for _, body in loading.told] == ["1", "4"]
+    assert [body["model_path"][-1] for _, body in loading.told if "model_path" in body] == ["1", "4"]
     for engine in engines:
         engine.shutdown()
         engine.server_close()

@@ -168,7 +168,7 @@ def test_inference_servers_get_each_average_by_the_manuals_line(engine, emactl, 
     port = "30000" if kind == "sglang" else "8000"
     assert f"localhost:{port}/" in line
     line = line.replace(f"localhost:{port}", f"127.0.0.1:{engine.server_port}")
-    state, request_count = like.state(), 1 if kind == "sglang" else 4
+    state, request_count = like.state(), 3 if kind == "sglang" else 4
     with client.trainer(name, state, profiles={"ema": "constant:decay=0.5"}) as trainer:
         trainer.push(1000, state, wait=True)
         watching = subprocess.Popen(
@@ -185,7 +185,7 @@ def test_inference_servers_get_each_average_by_the_manuals_line(engine, emactl, 
                     }
                     trainer.push(1000 * count, state, wait=True)
                 wait_until(lambda due=count * request_count: len(engine.told) == due, "the engine's requests")
-                path, body = engine.told[-1] if kind == "sglang" else engine.told[-3]
+                path, body = engine.told[-2] if kind == "sglang" else engine.told[-3]
                 folder = body["model_path"] if kind == "sglang" else body["kwargs"]["weights_path"]
                 assert Path(folder).parent == folders and f"{count}000" in Path(folder).name
                 if kind == "sglang":

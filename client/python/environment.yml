@@ -7,6 +7,7 @@
 #   pip install client/python                               # or PYTHON -m pip install ..., for the Python that you train with
 #
 # `make wheel` builds with the same packages. The version of Python is one for which `make demo` gets PyTorch.
+# NNG 2 has another API.
 name: emad
 channels: [conda-forge]
 dependencies:
@@ -17,7 +18,7 @@ dependencies:
   - binutils
   - c-compiler
   - libuv
-  - nng
+  - nng=1
   - msgpack-c
   - xxhash
   - jansson

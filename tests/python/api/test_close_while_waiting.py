@@ -8,7 +8,7 @@ import emad
 import numpy
 import pytest
 from conftest import WAIT_SECONDS
-from emad import _connection
+from emad import _connection, _watch
 
 WAITS = {
     "watch": lambda client, name: next(client.watch(name, every=100)),
@@ -25,6 +25,7 @@ def test_the_waiting_thread_gets_closed_error(daemon, client, name, monkeypatch,
     with client.trainer(name, state) as trainer, concurrent.futures.ThreadPoolExecutor() as pool:
         trainer.push(1, state, wait=True)
         monkeypatch.setattr(_connection, "in_slices", lambda *arguments: (is_waiting.set(), in_slices(*arguments)))
+        monkeypatch.setattr(_watch, "_next", lambda *given, own=_watch._next: is_waiting.set() or own(*given))
         waiting = pool.submit(WAITS[wait], reader, name)
         assert is_waiting.wait(WAIT_SECONDS)
         reader.close()

@@ -4,6 +4,7 @@
  */
 #include "client/connection/attach.h"
 
+#include "client/connection/answer_wait.h"
 #include "client/connection/fork.h"
 #include "client/connection/wait.h"
 
@@ -82,20 +83,14 @@ int attach_open(const char *path, int64_t deadline_ms, int *ret_connection, stru
 static int attach_poll(int connection, short events, int64_t deadline_ms, struct reason *reason)
 {
 	struct pollfd poller = {.fd = connection, .events = events};
-	int count;
+	const int count = answer_wait_poll(&poller, deadline_ms);
 
-	for (;;) {
-		count = poll(&poller, 1, wait_left_ms(deadline_ms));
-		if (count > 0)
-			return 0;
-		if (count < 0 && errno != EINTR)
-			return reason_set(reason, -errno,
-					  "cannot wait for the daemon's answer: %s. Try again, or see the daemon's log",
-					  strerrordesc_np(errno));
-		if (wait_left_ms(deadline_ms) == 0)
-			return reason_set(reason, STATUS_ETIMEOUT,
-			                  "the daemon did not answer in time: try again, or see the daemon's log");
-	}
+	if (count < 0)
+		return reason_set(reason, -errno, "cannot wait for the daemon's answer: %s. Try again, or see the daemon's log",
+				  strerrordesc_np(errno));
+	if (count == 0)
+		return reason_set(reason, STATUS_ETIMEOUT, "the daemon did not answer in time: try again, or see the daemon's log");
+	return 0;
 }
 
 static int attach_gone(int error, struct reason *reason)
@@ -206,7 +201,7 @@ int attach_call(int connection, const uint8_t *message, size_t message_bytes, in
 	int code = attach_send(connection, message, message_bytes, deadline_ms, reason);
 
 	while (code == 0 && answer->has_moved && wait_left_ms(deadline_ms) > MOVE_CHECK_MS &&
-	       attach_poll(connection, POLLIN, wait_deadline(MOVE_CHECK_MS), NULL) == STATUS_ETIMEOUT)
+	       attach_poll(connection, POLLIN, wait_deadline(MOVE_CHECK_MS), NULL) == STATUS_ETIMEOUT && answer_wait_tick())
 		if (answer->has_moved(answer->context))
 			return -EREMOTE;
 	/* A daemon that hangs up may have said why before. */

@@ -7,6 +7,7 @@
 #include <nng/nng.h>
 #include <nng/supplemental/tls/tls.h>
 #include <pthread.h>
+#include <semaphore.h>
 #include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
@@ -38,6 +39,7 @@ struct connection {
 	nng_stream *stream; /* owned, like its aio; NULL: the socket */
 	int stream_fd;      /* borrowed from the stream, for fork_forget; -1: not known */
 	nng_aio *aio;
+	sem_t done;           /* posted at the end of each operation of the aio */
 	bool is_secret;       /* by TLS */
 	bool has_ended;       /* of no use for another request */
 	nng_aio *alarm;       /* over TLS, while something is under way */
@@ -73,6 +75,9 @@ int socket_send(int fd, const nng_iov *parts, unsigned count, int64_t deadline_m
 int socket_receive(int fd, uint8_t *bytes, size_t capacity, int64_t deadline_ms, size_t *ret_count);
 
 /* ---- link_stream.c ----------------------------------------------------------------------------------------------- */
+
+/* Allocates the aio of a connection over the network. */
+int stream_prepare(struct connection *connection);
 
 /*
  * Stand around the other calls: whatever the daemon does, those end at the deadline. stream_end takes the code of the last of

@@ -11,8 +11,8 @@
 #include <sys/un.h>
 #include <unistd.h>
 
+#include "client/connection/answer_wait.h"
 #include "client/connection/fork.h"
-#include "client/connection/wait.h"
 
 static int code_of(int error)
 {
@@ -65,12 +65,8 @@ int socket_dial(const char *path, int *ret_fd)
 static int socket_wait(int fd, short events, int64_t deadline_ms)
 {
 	struct pollfd awaited = {.fd = fd, .events = events};
-	int left_ms, count;
+	const int count = answer_wait_poll(&awaited, deadline_ms);
 
-	do {
-		left_ms = wait_left_ms(deadline_ms);
-		count = poll(&awaited, 1, left_ms > 0 ? left_ms : 1);
-	} while (count < 0 && errno == EINTR);
 	if (count < 0)
 		return code_of(errno);
 	return count > 0 ? 0 : NNG_ETIMEDOUT;

@@ -8,16 +8,38 @@
 #include <string.h>
 #include <unistd.h>
 
+#include "client/connection/answer_wait.h"
 #include "client/connection/fork.h"
 #include "client/connection/wait.h"
+
+static void on_done(void *done)
+{
+	(void)sem_post(done);
+}
+
+int stream_prepare(struct connection *connection)
+{
+	(void)sem_init(&connection->done, 0, 0);
+	return nng_aio_alloc(&connection->aio, on_done, &connection->done);
+}
 
 /* Waits for the operation that has begun. Returns NNG's code. */
 static int stream_wait(struct connection *connection)
 {
+	const int64_t tick_ms = wait_deadline(ANSWER_TICK_MS);
+	const struct timespec tick = {.tv_sec = tick_ms / 1000, .tv_nsec = tick_ms % 1000 * 1000000};
+	bool is_done;
+
 	/* If the alarm has closed the stream, that ended only what NNG had begun before. A later operation would wait for ever. */
 	if (atomic_load(&connection->is_late))
 		nng_stream_close(connection->stream);
+	/* One tick starts the watch for signals. They end the wait only with this request, which NNG cannot break off. */
+	is_done = sem_clockwait(&connection->done, CLOCK_MONOTONIC, &tick) == 0;
+	if (!is_done)
+		(void)answer_wait_tick();
 	nng_aio_wait(connection->aio);
+	if (!is_done)
+		(void)sem_trywait(&connection->done);
 	return nng_aio_result(connection->aio);
 }
 

@@ -24,7 +24,7 @@ enum {
 struct emad_ema {
 	char name[MODEL_NAME_BYTES_MAX + 1];
 	uint32_t rank, world;
-	int patience_ms; /* for a daemon that is away, and for the name */
+	int patience_ms; /* for an answer of the daemon, and for the name */
 	int ranks_ms;    /* for other ranks */
 	struct shards shards;
 	struct emad_client *client;   /* owned */
@@ -35,14 +35,12 @@ struct emad_ema {
 	struct emad_score read;    /* the version that was read since the last update; its `version` is 0 for none */
 	uint64_t pushed_instance;  /* the daemon process at the time of the last update */
 	uint64_t flushed_instance; /* the same, for the last update that is known to be decided */
-	uint64_t awaited_instance; /* the same, at the start of the last read */
-	int64_t outage_until_ms;   /* when reads stop waiting for its successor; 0: the last read has not failed */
 
 	emad_warn *warn; /* NULL: stderr */
 	void *context;
 	uint64_t failure_count, refusal_count; /* since the EMA was last read with its latest update */
 	struct {
-		uint64_t refused_count, restart_count;
+		uint64_t refused_count, restart_count, lost_count;
 		char warning[512];
 	} seen; /* of the trainer, so that only changes are reported */
 };
@@ -61,6 +59,9 @@ int ema_check(const struct emad_ema *ema);
 
 /* Waits until all updates are averaged or refused. The EMA then stays as it is: its next version needs this rank. */
 int ema_flush(struct emad_ema *ema);
+
+/* As outage_waits, for a read or a write that a restart has made fail. */
+bool ema_outage_waits(const struct emad_ema *ema, struct emad_outage *outage, int code);
 
 __attribute__((format(printf, 2, 3))) void ema_warn(const struct emad_ema *ema, const char *format, ...);
 

@@ -3,8 +3,8 @@
  */
 #include "client/connection/client.h"
 #include "client/connection/error.h"
-#include "client/ema/outage.h"
 #include "client/connection/reports.h"
+#include "client/connection/wait.h"
 #include "client/runs/best_score.h"
 
 #include <errno.h>
@@ -125,7 +125,7 @@ int emad_watch_score(struct emad_watch *watch, const char *metric, double value,
 		     struct emad_scored *ret_scored)
 {
 	struct emad_score score;
-	int64_t until_ms = 0;
+	struct emad_outage outage = {0};
 	int code;
 
 	if (!watch || !watch->view || !metric)
@@ -138,7 +138,7 @@ int emad_watch_score(struct emad_watch *watch, const char *metric, double value,
 	if (!code) {
 		do
 			code = emad_score(watch->client, watch->model, &score, -1, ret_scored);
-		while (outage_retries(code, watch->client->timeout_ms, &until_ms));
+		while (outage_waits(watch->client, &outage, &code));
 	}
 	if (code != EMAD_ENOVERSION && code != EMAD_EREVOKED)
 		return code;

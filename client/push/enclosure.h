@@ -19,6 +19,12 @@ struct enclosure {
 	uint8_t refine_bytes, refine_offset; /* with seeds: see PROTOCOL.md; 0 bytes: a plain seed */
 };
 
+/* NULL is allowed. */
+static inline bool enclosure_seeds(const struct enclosure *enclosure)
+{
+	return enclosure && enclosure->seeds;
+}
+
 /* -ENOMEM. */
 int enclosure_create(const struct emad_enclosure *from, struct enclosure **ret_enclosure);
 

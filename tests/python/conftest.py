@@ -43,14 +43,10 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")  # the models are small, and torch
 
 import account
 import emad
-from emad._base import restarts
 from pidfd import pidfd_open
 
 # How long a call may take where a test names no timeout: the disk, too, may be busy with other tests.
 emad.Client.__init__.__defaults__ = (None, float(WAIT_SECONDS))
-# A read waits as long for a daemon that is away, and many tests kill theirs. So that wait passes in one second.
-# faults/test_restart_waits.py tests it with a clock of its own.
-restarts.time = types.SimpleNamespace(monotonic=lambda: time.monotonic() * WAIT_SECONDS, sleep=time.sleep)
 cpu_count = emad._library.cpu_count  # the machine's own
 
 

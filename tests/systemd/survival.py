@@ -17,6 +17,29 @@ SEED = secrets.randbits(48)
 # What readers held when a daemon died is kept for lease-min, and each death here comes soon after the one before.
 SETTINGS = "[limits]\nslots=16\nlease-min=2s\n[checkpoint]\ncheckpoint-interval=1s\n"
 ANSWER = re.compile(r"ok: (\d+) versions compared, (\d+) views kept, (\d+) revoked")
+JOB = """
+import subprocess, warnings, numpy, emad
+
+def run(name, is_done):
+    draw, step = numpy.random.default_rng(0), 0
+    with emad.Client() as client, client.trainer(name, {"w": numpy.zeros(64, "f4")}) as trainer:
+        while not is_done(step):
+            trainer.push(step := step + 1, {"w": draw.random(64, "f4")})
+        trainer.flush()
+        with client.view(name) as view:
+            return step, view.updates, view["w"].tobytes()
+
+restarts = []
+
+def has_restarted(step):
+    if step == 1:
+        restarts.append(subprocess.Popen(["systemctl", "restart", "emad"]))
+    return step > 0 and restarts[0].poll() == 0
+
+warnings.simplefilter("error")
+disturbed = run("disturbed", has_restarted)
+assert disturbed == run("undisturbed", lambda step: step == disturbed[0])
+"""
 
 
 class Load:
@@ -82,6 +105,13 @@ def the_load_begins(host, *end):
 
 def a_restart_loses_nothing(host):
     survives(host, lambda: host.run("systemctl", "restart", "emad"))
+
+
+def nor_does_it_cost_a_job_an_update(host):
+    """The load has timeouts, and so does not wait. This job has the defaults."""
+    variables = f"PYTHONPATH={machine.ROOT}/client/python", "EMAD_LIBRARY=/usr/local/lib/libemad.so.0"
+    host.run("env", *variables, "python3", "-c", JOB)
+    load.say(f"check {host.property('MainPID')}")
 
 
 def signals_that_kill_lose_nothing(host):
@@ -159,7 +189,8 @@ def the_end_is_an_orderly_one(host):
 
 
 TESTS = (
-    the_load_begins, a_restart_loses_nothing, signals_that_kill_lose_nothing, nor_does_the_watchdog,
+    the_load_begins, a_restart_loses_nothing, nor_does_it_cost_a_job_an_update,
+    signals_that_kill_lose_nothing, nor_does_the_watchdog,
     a_reload_with_a_fault_changes_nothing, nor_does_a_stop_that_gives_the_memory_back,
     a_reboot_under_load_loses_nothing_that_was_acknowledged, nor_does_a_power_cut_what_was_on_disk, the_end_is_an_orderly_one,
 )

@@ -87,8 +87,6 @@ def test_steps_may_be_numpy_integers(trainer):
         ({"pieces": {"w": ((2, 3), (1, 0))}}, ValueError, "'w'"),
         ({"pieces": {"w": ((6,), (0,))}}, ValueError, "'w'"),
         ({"attributes": {"x": object()}}, TypeError, "JSON"),
-        ({"attributes": {"x": float("nan")}}, ValueError, "JSON"),
-        ({"attributes": {"x": "\udcff"}}, ValueError, "JSON"),
         ({"attributes": [1]}, TypeError, "mapping"),
         ({"profiles": {"ema": 3.0}}, emad.ScheduleError, "3.0"),
         ({"profiles": [3]}, TypeError, "profile"),

@@ -1,10 +1,12 @@
-"""A read that falls into a restart waits for the daemon. An update does not, and an outage costs one wait."""
+"""With a timeout, a read that falls into a restart waits for the daemon. An update does not."""
 
 import contextlib
 import tempfile
 import threading
+import time
 import types
 import warnings
+from concurrent import futures
 from multiprocessing.connection import Listener
 
 import emad
@@ -12,12 +14,15 @@ import emad.torch
 import pytest
 import torch
 from conftest import WAIT_SECONDS, DaemonProcess
-from emad._base import restarts
+from emad._base.abi import CWork
+from emad._connection import link_of
+from life_cycle_checks import wait_until
 from ranks import need_gloo, run_ranks
 
 
 @pytest.fixture(params=["memory is kept", "memory is lost"])
-def service(request, tmp_path):
+def service(request, tmp_path, monkeypatch):
+    monkeypatch.delenv("EMAD_TEST_ABSENT_MS")
     with contextlib.ExitStack() as stack:
         segments = stack.enter_context(tempfile.TemporaryDirectory(dir="/dev/shm"))
         daemon = DaemonProcess(tmp_path, f"[daemon]\nsegments-dir={segments}\n" if "kept" in request.param else "")
@@ -26,17 +31,20 @@ def service(request, tmp_path):
         yield daemon
 
 
-@pytest.fixture
-def clock(monkeypatch):
-    """Replaces the time of the wait, so that each pause takes a tenth of the timeout, and calls `on_pause`."""
+@contextlib.contextmanager
+def restarted_on_wait(service, client):
+    """Starts the daemon once a call of the client waits for it, which libemad reports as work."""
 
-    def sleep(_):
-        clock.now += WAIT_SECONDS / 10
-        clock.on_pause()
+    def reported_us():
+        work = CWork()
+        emad._library.load().emad_client_work(link_of(client).pointer(), work)
+        return work.reported_us
 
-    clock = types.SimpleNamespace(now=0, monotonic=lambda: clock.now, sleep=sleep, on_pause=lambda: None)
-    monkeypatch.setattr(restarts, "time", clock)
-    return clock
+    before = reported_us()
+    with futures.ThreadPoolExecutor(1) as pool:
+        started = pool.submit(lambda: (wait_until(lambda: reported_us() > before, "the wait"), service.start()))
+        yield
+        started.result()
 
 
 @pytest.fixture
@@ -81,42 +89,40 @@ READS = {
 
 @pytest.mark.parametrize("loses_update", [False, True])
 @pytest.mark.parametrize("read", READS)
-def test_a_read_waits_for_the_next_daemon(service, job, clock, read, loses_update):
+def test_a_read_waits_for_the_next_daemon(service, job, read, loses_update):
     service.stop()
     if loses_update:
         job.update(4)
-    assert clock.now == 0
-    clock.on_pause = service.start
-    assert READS[read](job) == 3 and clock.now > 0
+    with restarted_on_wait(service, job.client):
+        assert READS[read](job) == 3
     job.update(5)
     assert swapped(job) == 5
 
 
-def test_each_outage_costs_one_wait(service, job, clock):
-    for outage in (1, 2):
-        service.stop()
-        for read in ("state", "swap", "save", "view", "state"):
-            job.update(4)
-            with pytest.raises(emad.AwayError):
-                READS[read](job)
-            assert clock.now == outage * WAIT_SECONDS
-        service.start()
-        job.update(5)
-        job.update(6)
+@pytest.mark.filterwarnings("ignore::emad.DaemonWarning")
+@pytest.mark.parametrize("options", [{"timeout": WAIT_SECONDS}, {"timeout": None}])
+def test_each_outage_costs_one_wait(own_daemon, monkeypatch, options):
+    monkeypatch.setenv("EMAD_TEST_ABSENT_MS", "500")
+    model = torch.nn.Linear(1, 1)
+    with emad.Client(own_daemon.url, **options) as client, emad.torch.ModelEMA(model, client=client) as ema:
+        for _ in range(2):
+            ema.update(model)
+            ema.flush()
+            own_daemon.stop()
+            began = time.monotonic()
+            for _ in range(2 * WAIT_SECONDS):
+                ema.update(model)
+                with pytest.raises(emad.AwayError):
+                    ema.state_dict()
+            assert 0.5 <= time.monotonic() - began < WAIT_SECONDS
+            own_daemon.start()
+            ema.update(model)
 
 
-def test_the_wait_begins_anew_while_the_daemon_writes_its_last_checkpoints(service, job, clock):
-    wait = restarts.RestartWait(WAIT_SECONDS, lambda: min(clock.now, 2 * WAIT_SECONDS))
-    service.stop()
-    with pytest.raises(emad.AwayError):
-        wait.call(lambda: READS["view"](job), None)
-    assert clock.now == 3 * WAIT_SECONDS
-
-
-def test_a_mistyped_address_is_not_taken_for_a_restart(tmp_path, clock):
+def test_a_mistyped_address_is_not_taken_for_a_restart(tmp_path, monkeypatch):
+    monkeypatch.setenv("EMAD_TEST_ABSENT_MS", str(10**7))
     with pytest.raises(emad.AwayError):
         emad.torch.ModelEMA(torch.nn.Linear(1, 1), url=f"{tmp_path}/emad.sock", timeout=0)
-    assert clock.now == 0
 
 
 def test_a_client_that_starts_before_its_daemon_waits_for_it(service):
@@ -129,10 +135,9 @@ def test_a_client_that_starts_before_its_daemon_waits_for_it(service):
 
 
 RANKS = """
-import sys, time, types
+import sys, threading, time
 from multiprocessing.connection import Client
 import emad.torch, torch, torch.distributed as dist
-from emad._base import restarts
 
 def order(word):
     with Client(address) as test:
@@ -170,11 +175,12 @@ if rank == int(early_rank):
 dist.barrier()
 if rank == 0:
     order("stop")
-    restarts.time = types.SimpleNamespace(monotonic=time.monotonic, sleep=lambda _: order("start"))
 dist.barrier()
 if rank != int(early_rank):
     update(2)
 dist.barrier()
+if rank == 0:
+    threading.Timer(0.5, order, ["start"]).start()
 assert read() == 1
 dist.barrier()
 update(3)

@@ -6,7 +6,6 @@ import os
 import signal
 import subprocess
 import tempfile
-import time
 import types
 from concurrent import futures
 
@@ -15,7 +14,7 @@ import numpy as np
 import pytest
 from c_ranks import Job, host  # noqa: F401
 from conftest import SUPPORT, WAIT_SECONDS, sampled
-from emad._base import on_disk, restarts
+from emad._base import on_disk
 from life_cycle_checks import wait_until
 from warm_python import warm_python
 
@@ -70,7 +69,7 @@ PYTHON_CALLS = {
 }
 C_CALLS = ("open", "resume", "update", "read", "save", "score", "close")
 MOMENTS = ("before", "into", "after")
-# These wait for the next daemon only if the old one has refused them: see "Restarts" in systemd/README.md.
+# A new client waits only for its timeout for a daemon to connect to.
 STARTS_AND_LOADS = ("start", "load", "open", "resume")
 
 
@@ -132,7 +131,8 @@ def library(tmp_path_factory):
 
 
 @pytest.fixture
-def service(request, host, library):
+def service(request, host, library, monkeypatch):
+    monkeypatch.delenv("EMAD_TEST_ABSENT_MS")
     with tempfile.TemporaryDirectory(dir="/dev/shm") as segments:
         yield Service(host, library, segments if getattr(request, "param", "kept") == "kept" else None)
 
@@ -172,19 +172,11 @@ def play_c(service, host, call, moment, is_last, **options):
         job.close()
         job = Job(host, start=checkpoint)
 
-    def update():
-        before = job.ema
-        job.train()
-        rank.call("save")
-        rank.receive(job.ema.values)
-        if emad._base.abi.CEmaRecord.from_buffer_copy(rank.process.stdout.read(512)).missed:
-            job.ema = before.miss()
-
     (rank,) = job.ranks
     calls = {
         "open": lambda: job.open(timeout_ms=0),
         "resume": lambda: job.open(timeout_ms=0),
-        "update": job.train if is_last else update,
+        "update": job.train,
         "read": job.validate,
         "save": job.save,
         "score": lambda: rank.call("score", 1),
@@ -222,9 +214,7 @@ def test_a_start_waits_beyond_its_timeout_while_the_writes_advance(service, host
 
 
 @pytest.mark.long
-def test_a_read_of_a_stored_run_waits_as_long(service, monkeypatch):
-    """The clock of a read runs fast in tests, so that this one has its own."""
-    monkeypatch.setattr(restarts, "time", time)
+def test_a_read_of_a_stored_run_waits_as_long(service):
     with emad.Client(service.daemon.url, None) as client:
         client.trainer("net", {"w": np.ones(1, np.float32)}).close()
         service.daemon.stop()
@@ -233,7 +223,8 @@ def test_a_read_of_a_stored_run_waits_as_long(service, monkeypatch):
 
 
 @pytest.mark.long
-def test_a_start_gives_up_if_the_writes_stand_still(service):
+def test_a_start_gives_up_if_the_writes_stand_still(service, monkeypatch):
+    monkeypatch.setenv("EMAD_TEST_ABSENT_MS", "100")
     service.begin_shutdown()
     service.gate.write_text("closed")
     with emad.Client(service.daemon.url, None) as client, pytest.raises(emad.ShutdownError):

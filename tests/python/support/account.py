@@ -58,6 +58,7 @@ def environment_in(home: str) -> dict[str, str]:
         "EMAD_SOCKET": "node://0",  # the daemon of that home, also where the host has a system daemon
         "EMAD_DAEMON": str(build / "emad"),
         "EMAD_LIBRARY": str(build / "libemad.so"),
+        "EMAD_TEST_ABSENT_MS": "1000",  # many tests take their daemon away for good, and need not wait 20 s for it
         "PYTHONPATH": str(ROOT / "client/python"),
         "PYTHONUSERBASE": site.getuserbase(),  # the interpreter may have its packages from `pip install --user`
     }

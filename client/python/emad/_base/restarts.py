@@ -1,20 +1,21 @@
-"""Lets a read wait for a daemon that is restarting."""
+"""Lets a call that libemad sees as several short ones wait for its daemon. The rule for that is libemad's."""
 
 from __future__ import annotations
 
+import ctypes
+import errno
 import threading
-import time
 from collections.abc import Callable
 from typing import TypeVar
 
-from .._errors import AwayError, ShutdownError
+from .._errors import AwayError, ShutdownError, TimeoutError
+from .abi import EMAD_EBUSY, COutage
+from .waiting import reported
 
 T = TypeVar("T")
 
 AWAY = AwayError, ShutdownError
 """The errors of a request that falls into a restart."""
-
-_RETRY_SECONDS = 0.05
 
 
 class _Thread(threading.local):
@@ -34,33 +35,32 @@ def without_waiting(work: Callable[[], T]) -> T:
         _thread.may_wait = before
 
 
-class RestartWait:
-    """Repeats a client's reads while its daemon is away. All reads during one outage share one deadline."""
+def may_wait() -> bool:
+    """Whether the caller is outside of without_waiting()."""
+    return _thread.may_wait
 
-    def __init__(self, seconds: float, progress: Callable[[], int]) -> None:
-        """`progress` returns a number that changes while the daemon writes its last checkpoints."""
-        self._seconds, self._progress, self._last_progress = seconds, progress, 0
-        self._deadline: float | None = None
 
-    def call(self, read: Callable[[], T], timeout: float | None) -> T:
-        """Returns the result of `read`. A call that has a `timeout` of its own is not repeated."""
+def despite_outage(
+    library: ctypes.CDLL, client: Callable[[], ctypes.c_void_p], call: Callable[[], T], awaits_averaging: bool = False
+) -> T:
+    """Repeats `call` while the daemon is away. With `awaits_averaging`, its TimeoutError counts as a stall too."""
+    outage = COutage()
+    try:
         while True:
             try:
-                result = without_waiting(read)  # Only the outermost call keeps the deadline.
-            except AWAY:
-                if timeout is not None or not _thread.may_wait:
+                return call()
+            except (*AWAY, TimeoutError) as error:
+                is_late = isinstance(error, TimeoutError)
+                if not _thread.may_wait or (is_late and not awaits_averaging):
                     raise
-                if (progress := self._progress()) != self._last_progress:
-                    self._last_progress, self._deadline = progress, None
-                deadline = self._deadline = self._deadline or time.monotonic() + self._seconds
-                if time.monotonic() >= deadline:
-                    raise
-                time.sleep(_RETRY_SECONDS)
-            else:
-                if _thread.may_wait:
-                    self.end_outage()
-                return result
+                with reported(library):
+                    if not library.emad_outage_wait(client(), outage, EMAD_EBUSY if is_late else error.code):
+                        raise
+    finally:
+        if outage.since_ms:
+            library.emad_outage_wait(None, outage, 0)
 
-    def end_outage(self) -> None:
-        """Records that the daemon has answered, so that reads wait again during its next restart."""
-        self._deadline = None
+
+def give_up(library: ctypes.CDLL, client: ctypes.c_void_p | None) -> None:
+    """Ends the waits of the client's pushes, after the exception of a signal handler."""
+    library.emad_outage_wait(client, COutage(), -errno.ECANCELED)

@@ -120,10 +120,14 @@ class Deadline:
 
         Call it each time one of the wait's short libemad calls times out.
         """
-        work = _abi.CWork()
+        work, outage = _abi.CWork(), _abi.COutage()
+        if self._is_renewed:  # This waits out a stall of the daemon, which then counts as progress.
+            with reported(self._library):
+                if self._library.emad_outage_wait(self._client(), outage, _abi.EMAD_ETIMEOUT):
+                    self._library.emad_outage_wait(None, outage, 0)
         self._library.emad_client_work(self._client(), ctypes.byref(work))
         reported_at = work.reported_us / 1e6
-        if reported_at > max(self._since, time.monotonic() - LOG_SECONDS):
+        if work.text and reported_at > max(self._since, time.monotonic() - LOG_SECONDS):
             self._log.note(work)
         if self._is_renewed:
             self._since = max(self._since, reported_at)

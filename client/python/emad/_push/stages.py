@@ -6,12 +6,13 @@ They are used to copy weights from a GPU, and to back up the raw weights while t
 from __future__ import annotations
 
 import ctypes
+from collections.abc import Callable
 from ctypes import byref, c_uint32, c_void_p
 from dataclasses import dataclass
 from typing import Any
 
 from .. import _library
-from .._base.abi import CStages
+from .._base.abi import EMAD_ETIMEOUT, CStages
 from .._errors import ClosedError, Error
 from .._library import milliseconds
 from .background import Loan, begin_push
@@ -31,6 +32,8 @@ class Stages:
     """Whether the trainer starts with one staging buffer to save memory. The daemon adds a second one on request."""
     byte_count: int
     """The size of one copy of the weights, in bytes."""
+    on_wait: Callable[[], None]
+    """Passes on the warnings that arrive while settle() is polled."""
 
     @property
     def is_open(self) -> bool:
@@ -90,7 +93,10 @@ class Stages:
     def settle(self, timeout: float) -> int:
         """Waits until all pushes have ended. Returns the library's code."""
         with self.lock:
-            return int(self.library.emad_settle(self.handle, milliseconds(timeout)))
+            code = int(self.library.emad_settle(self.handle, milliseconds(timeout)))
+            if code == EMAD_ETIMEOUT:
+                self.on_wait()
+            return code
 
     def _open_handle(self) -> c_void_p:
         if not self.handle:

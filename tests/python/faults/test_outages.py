@@ -11,6 +11,7 @@ import sys
 import time
 from pathlib import Path
 
+import emad
 import pytest
 from c_ranks import Job, host  # noqa: F401
 from conftest import SUPPORT, WAIT_SECONDS, chance, sampled, stand_still, wait_gone
@@ -18,7 +19,8 @@ from life_cycle_checks import wait_until
 from outage_job import READ_EVERY, STEPS, Disturber
 from ports import free_port
 from ranks import all_said, need_fsdp2, need_gloo
-from test_own_daemon import home, pytestmark  # noqa: F401
+from test_host_faults import grouped  # noqa: F401
+from test_own_daemon import STATE, home, pytestmark  # noqa: F401
 from warm_python import warm_python
 
 LONG_PAUSE = 12  # longer than the timeout of a request
@@ -246,6 +248,37 @@ def test_the_keeper_outlasts_spoiled_settings_and_ends_with_the_job(script, user
     settings.unlink()
     shown = subprocess.run([emactl, "--json", "show", "net"], env=user, capture_output=True, check=True)
     assert json.loads(shown.stdout)["step"] == 2
+
+
+GROWING = """
+import mmap, numpy as np, emad
+
+weights = {"w": np.zeros(6 << 20, "f4")}
+trainer, taken = emad.Client().trainer("net", weights, profiles={"ema": "constant:decay=0"}), []
+for step in range(1, 100):
+    weights["w"][:] = step
+    trainer.push(step, weights, wait=True)
+    print(step, flush=True)
+    taken.append(mmap.mmap(-1, 16 << 20, mmap.MAP_PRIVATE | mmap.MAP_POPULATE))
+"""
+
+
+@LONG
+def test_a_job_that_outgrows_its_memory_is_killed_and_its_ema_is_on_disk(user, emactl, grouped):
+    group = grouped(256 << 20)
+    command = [*group.under, sys.executable, "-c", GROWING]
+    job = subprocess.run(command, env=user, capture_output=True, text=True, timeout=WAIT_SECONDS, check=False)
+    assert job.returncode == -signal.SIGKILL and "lost" not in job.stderr, job.stderr
+    wait_until(lambda: not (group.folder / "cgroup.procs").read_text(), "the end of the daemon and its keeper")
+    with emad.Client(f"dir://{user['HOME']}{STATE}") as stored, stored.view("net") as view:
+        assert view.step >= int(job.stdout.split()[-1]) and (view["w"] == view.step).all()
+
+
+def test_a_daemon_outlives_its_keeper(script):
+    job = script()
+    os.kill(keeper := parent_of(int(job("client.ping().pid"))), signal.SIGKILL)
+    wait_gone(keeper)
+    assert (job("client.trainer('other', weights).close()"), job("push(2)")) == ("None", "applied")
 
 
 def started(user, emactl):

@@ -23,7 +23,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any, NamedTuple, TypeVar
 
 from .._base.safetensors import SIZE_BYTES, add_tied, header_of, header_size
-from .._connection import Connection
+from .._connection import Connection, link_of
 from .._errors import Error, ManifestError, NoModelError, NoVersionError, RevokedError, error_from
 from .._errors import TimeoutError as EmadTimeoutError
 from .._ranks.node_boxes import (
@@ -296,7 +296,7 @@ def _warn_of_skipped_tensors(model: str, urls: Sequence[str], views: Sequence[Vi
 
 def _refusal_at(client: Connection, model: str, step: int) -> str:
     """Returns why a daemon rejected or skipped weights at this step or a later one, or "" if it did not."""
-    texts = [row.get("refusal") or "" for row in client.show(model)["ranks"]]
+    texts = [row.get("refusal") or "" for row in link_of(client).show(model)["ranks"]]
     return next((text for text in texts if (found := re.match(r"step (\d+)", text)) and int(found[1]) >= step), "")
 
 

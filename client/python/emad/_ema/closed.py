@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from .._client import Client
+from .._connection import link_of
 from .._errors import NoModelError, NoVersionError, error_from
 from .._group.copies import await_step
 from .._warn import DaemonWarning, warn
@@ -74,10 +75,10 @@ class LastVersion(NamedTuple):
         )
 
     def _shown(self, client: Client) -> dict[str, Any]:
-        shown = client.show(self.name)
+        shown = link_of(client).show(self.name)
         is_due = self.number is None and (shown["step"] or 0) < self.step
         may_still_arrive = is_due and (shown["ranks_attached"] or shown["lag"])
         if not may_still_arrive:
             return shown
         await_step(client, self.name, self.step, None, lambda: False)
-        return client.show(self.name)
+        return link_of(client).show(self.name)

@@ -166,7 +166,7 @@ def _former(url: str, timeout: float | None) -> Client:
 def _average_of(client: Client, model: str, wanted: int | None = None) -> Average | None:
     """Describes a daemon's version of the step `wanted`, by default its newest, or returns None if it has none."""
     try:
-        shown = client.show(model)
+        shown = link_of(client).show(model)
         names = [row["name"] for row in shown["profiles"] if row["has_version"]]
         profiles: dict[str, Profile] = {}
         tensors: dict[str, Shape] = {}

@@ -15,6 +15,11 @@ enum {
 	CACHED_BYTES_MAX = 8 * 1024 * 1024, /* that much is still in the cache when the daemon reads it */
 };
 
+static uint64_t bytes_to_copy(const struct fill *fill, uint32_t piece)
+{
+	return fill->is_left_out[piece] ? 0 : fill->places[piece].bytes;
+}
+
 /* Cuts the pieces into items, or only counts these, if items is NULL. */
 static uint32_t items_cut(const struct fill *fill, struct fill_item *items)
 {
@@ -22,7 +27,7 @@ static uint32_t items_cut(const struct fill *fill, struct fill_item *items)
 	uint64_t gathered = 0;
 
 	for (uint32_t i = 0; i < fill->place_count; i++) {
-		uint64_t bytes = fill->places[i].bytes;
+		uint64_t bytes = bytes_to_copy(fill, i);
 
 		if (i > first && gathered + bytes > ITEM_BYTES) {
 			if (items)
@@ -56,7 +61,8 @@ int fill_init(struct fill *fill, const struct manifest *manifest)
 	fill->copy_kind = copy_kind_best();
 	fill->stage_bytes = manifest->stage_bytes;
 	fill->places = calloc(manifest->piece_count + 1u, sizeof(fill->places[0]));
-	if (!fill->places)
+	fill->is_left_out = calloc(manifest->piece_count + 1u, sizeof(fill->is_left_out[0]));
+	if (!fill->places || !fill->is_left_out)
 		return -ENOMEM;
 	fill->place_count = manifest->piece_count;
 	for (uint32_t i = 0; i < manifest->piece_count; i++) {
@@ -65,11 +71,15 @@ int fill_init(struct fill *fill, const struct manifest *manifest)
 
 		fill->places[i] = (struct fill_place){piece->stage_offset, bytes};
 	}
+	/* Leaving pieces out never makes more items. */
 	fill->items = calloc((size_t)items_cut(fill, NULL) + 1, sizeof(fill->items[0]));
-	if (!fill->items)
-		return -ENOMEM;
-	fill->item_count = items_cut(fill, fill->items);
-	return 0;
+	return fill->items ? 0 : -ENOMEM;
+}
+
+void fill_leave_out(struct fill *fill, uint32_t piece, bool is_left_out)
+{
+	fill->is_cut = fill->is_cut && fill->is_left_out[piece] == is_left_out;
+	fill->is_left_out[piece] = is_left_out;
 }
 
 void fill_finish(struct fill *fill)
@@ -77,13 +87,14 @@ void fill_finish(struct fill *fill)
 	copy_threads_destroy(fill->threads);
 	free(fill->items);
 	free(fill->places);
+	free(fill->is_left_out);
 	memset(fill, 0, sizeof(*fill));
 }
 
 static void item_copy(const struct fill *fill, const struct fill_item *item)
 {
 	for (uint32_t i = item->first; i < item->end; i++) {
-		uint64_t bytes = item->bytes ? item->bytes : fill->places[i].bytes;
+		uint64_t bytes = item->bytes ? item->bytes : bytes_to_copy(fill, i);
 		uint8_t *place = fill->stage + fill->places[i].offset;
 
 		if (bytes > 0)
@@ -113,13 +124,18 @@ static bool threads_ready(struct fill *fill)
 
 void fill_stage(struct fill *fill, const void *const *data, uint8_t *stage, bool shared_out)
 {
-	const uint64_t bytes = fill->stage_bytes;
-
+	if (!fill->is_cut) {
+		fill->item_count = items_cut(fill, fill->items);
+		fill->copied_bytes = 0;
+		for (uint32_t i = 0; i < fill->place_count; i++)
+			fill->copied_bytes += bytes_to_copy(fill, i);
+		fill->is_cut = true;
+	}
 	fill->data = data;
 	fill->stage = stage;
-	fill->kind = bytes <= CACHED_BYTES_MAX ? COPY_CACHED : fill->copy_kind;
+	fill->kind = fill->copied_bytes <= CACHED_BYTES_MAX ? COPY_CACHED : fill->copy_kind;
 	portions_begin(&fill->portions, fill->item_count);
-	if (!shared_out || bytes < SHARED_BYTES_MIN)
+	if (!shared_out || fill->copied_bytes < SHARED_BYTES_MIN)
 		items_copy(fill);
 	else if (threads_ready(fill))
 		copy_threads_run(fill->threads, items_copy, fill);

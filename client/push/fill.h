@@ -32,6 +32,9 @@ struct fill {
 	uint64_t stage_bytes;
 	uint32_t place_count;
 	struct fill_place *places; /* owned; of each piece */
+	bool *is_left_out;         /* owned; of each piece */
+	bool is_cut;               /* the items fit what is left out */
+	uint64_t copied_bytes;     /* by those items */
 	enum copy_kind copy_kind;
 	uint32_t item_count;
 	struct fill_item *items;      /* owned */
@@ -49,8 +52,11 @@ struct fill {
 int fill_init(struct fill *fill, const struct manifest *manifest);
 void fill_finish(struct fill *fill);
 
+/* Says whether the following copies leave a piece out. */
+void fill_leave_out(struct fill *fill, uint32_t piece, bool is_left_out);
+
 /*
- * Copies all pieces. data[i]: the values of piece i. shared_out: threads help. A process that is told of the stage afterwards
+ * Copies the pieces. data[i]: the values of piece i. shared_out: threads help. A process that is told of the stage afterwards
  * sees all of them.
  */
 void fill_stage(struct fill *fill, const void *const *data, uint8_t *stage, bool shared_out);

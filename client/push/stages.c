@@ -5,6 +5,7 @@
 
 #include "client/memory/copy.h"
 #include "client/memory/prefault.h"
+#include "proto/wire/frozen.h"
 
 #include <errno.h>
 #include <inttypes.h>
@@ -121,6 +122,20 @@ int stage_map_init(struct stage_map *map, int fd, const struct manifest *manifes
 }
 
 /* ---- what stages are used for ------------------------------------------------------------------------------------ */
+
+void stage_map_thaw(const struct stage_map *map, uint32_t stage)
+{
+	if (map->is_shared)
+		frozen_note_of(map->bytes, stage)->checksum = 0;
+}
+
+void stages_thaw(struct stages *stages, uint64_t number, uint32_t stage)
+{
+	pthread_mutex_lock(&stages->lock);
+	if (stages->number == number)
+		stage_map_thaw(&stages->map, stage);
+	pthread_mutex_unlock(&stages->lock);
+}
 
 void stages_init(struct stages *stages)
 {
@@ -272,6 +287,9 @@ static void newest_move(struct stages *stages, const struct stage_map *before, u
 
 	if (stage != STAGE_NONE) {
 		copy_whole(stage_map_stage(&stages->map, stage), stage_map_stage(before, stages->newest), stage_bytes);
+		stage_map_thaw(&stages->map, stage);
+		if (before->is_shared && stages->map.is_shared)
+			*frozen_note_of(stages->map.bytes, stage) = *frozen_note_of(before->bytes, stages->newest);
 		stages->uses[stage] = STAGE_TAKEN;
 	}
 	stages->newest = stage;

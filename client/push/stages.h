@@ -56,6 +56,12 @@ void *stage_map_duplicate(const struct stage_map *map);
 /* The memory of a stage. */
 uint8_t *stage_map_stage(const struct stage_map *map, uint32_t stage);
 
+/* Notes that a stage does not hold the frozen weights (proto/wire/frozen.h), because something else is written there. */
+void stage_map_thaw(const struct stage_map *map, uint32_t stage);
+
+/* As stage_map_thaw, in any thread. Does nothing if the memory of that number has been replaced. */
+void stages_thaw(struct stages *stages, uint64_t number, uint32_t stage);
+
 void stages_init(struct stages *stages);
 void stages_finish(struct stages *stages);
 

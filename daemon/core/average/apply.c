@@ -23,7 +23,8 @@ int apply_init(struct apply *apply, const struct plan *plan)
 	apply->runs = calloc((size_t)plan->run_count + 1, sizeof *apply->runs);
 	apply->drifts = calloc((size_t)plan->run_count * plan->geometry->profile_count + 1, sizeof *apply->drifts);
 	apply->infinite = calloc((size_t)plan->geometry->manifest->tensor_count + 1, sizeof *apply->infinite);
-	if (!apply->runs || !apply->drifts || !apply->infinite ||
+	apply->resting.runs = calloc((size_t)plan->run_count + 1, sizeof *apply->resting.runs);
+	if (!apply->runs || !apply->drifts || !apply->infinite || !apply->resting.runs ||
 	    decays_init(&apply->decays, plan->geometry->profiles, plan->geometry->profile_count) != 0) {
 		apply_finish(apply);
 		return -ENOMEM;
@@ -36,10 +37,12 @@ void apply_finish(struct apply *apply)
 	free(apply->runs);
 	free(apply->drifts);
 	free(apply->infinite);
+	free(apply->resting.runs);
 	decays_finish(&apply->decays);
 	apply->runs = NULL;
 	apply->drifts = NULL;
 	apply->infinite = NULL;
+	apply->resting.runs = NULL;
 }
 
 /* A stretch of one tensor that lies dense both in the stage and in the slots. */
@@ -491,6 +494,69 @@ static void run_copy(struct apply *apply, uint32_t index, struct stretch stretch
 	memset(&apply->drifts[(size_t)index * profile_count], 0, profile_count * sizeof apply->drifts[0]);
 }
 
+/* Whether a profile would end with the run's values if it had them already. */
+static bool may_rest(const struct apply *apply, const struct stretch *stretch, uint32_t profile)
+{
+	const struct placement *at = &stretch->placements[profile], *from = &stretch->sources[profile];
+
+	if (at->entry == ENTRY_DROP)
+		return true;
+	if (!continues(apply, from) || from->dtype != at->dtype || apply->plan->geometry->corrections[profile].is_made)
+		return false;
+	return at->entry == ENTRY_COPY ||
+	       (at->entry == ENTRY_AVERAGE && action_of(apply, at, from, profile).action != ACTION_ZERO);
+}
+
+/* Does the update of a run that rests, whose other results stay. False: it must be averaged. */
+static bool run_rest(struct apply *apply, uint32_t index, struct stretch stretch)
+{
+	const struct run *run = &apply->plan->runs[index];
+	const uint32_t profile_count = apply->plan->geometry->profile_count;
+	struct resting_run *resting = &apply->resting.runs[index];
+
+	if (!resting->is_frozen || !(resting->slots & apply->resting.old))
+		return false;
+	for (uint32_t p = 0; p < profile_count; p++)
+		if (!may_rest(apply, &stretch, p))
+			return false;
+	if (!(resting->slots & apply->resting.target))
+		for (uint32_t i = 0; i < run->repeat; i++, stretch_advance(&stretch, run))
+			stretch_keep(apply, &stretch);
+	resting->slots |= apply->resting.target;
+	memset(&apply->drifts[(size_t)index * profile_count], 0, profile_count * sizeof apply->drifts[0]);
+	return true;
+}
+
+/*
+ * Undoes the rounding error of a profile that was blended with the values that it had. Returns whether the profile now has
+ * the run's values.
+ */
+static bool profile_settle(const struct apply *apply, uint32_t index, struct stretch stretch, uint32_t profile)
+{
+	const struct run *run = &apply->plan->runs[index];
+	const struct placement *at = &stretch.placements[profile], *from = &stretch.sources[profile];
+	enum schedule_action action;
+
+	if (!may_rest(apply, &stretch, profile))
+		return false;
+	action = at->entry == ENTRY_AVERAGE ? action_of(apply, at, from, profile).action : ACTION_COPY;
+	if (action != ACTION_LERP || apply->drifts[(size_t)index * apply->plan->geometry->profile_count + profile] != 0)
+		return action == ACTION_COPY;
+	kernel_fence(); /* The blend's stores may bypass the cache, and must not come last. */
+	for (uint32_t i = 0; i < run->repeat; i++, stretch_advance(&stretch, run))
+		keep(apply, at, from, &stretch);
+	return true;
+}
+
+static void run_settle(struct apply *apply, uint32_t index, const struct stretch *stretch)
+{
+	bool rests = apply->runs[index].nonfinite == 0;
+
+	for (uint32_t p = 0; p < apply->plan->geometry->profile_count; p++)
+		rests &= profile_settle(apply, index, *stretch, p);
+	apply->resting.runs[index].slots = rests ? apply->resting.target : 0;
+}
+
 static void run_apply(struct apply *apply, uint32_t index)
 {
 	const struct plan *plan = apply->plan;
@@ -510,14 +576,21 @@ static void run_apply(struct apply *apply, uint32_t index)
 	struct stretch stretch = first;
 
 	if (apply->kept) {
-		if (apply->kept[run->tensor])
+		if (apply->kept[run->tensor]) {
+			apply->resting.runs[index].slots = 0;
 			run_keep(apply, index, &stretch);
+		}
 		return;
 	}
+	if (run_rest(apply, index, first))
+		return;
+	apply->resting.runs[index].slots = 0;
 	if (!apply->infinite[run->tensor])
 		run_update(apply, index, &stretch);
 	if (apply->infinite[run->tensor] || run_began_infinite(apply, index, first))
 		run_copy(apply, index, first);
+	else if (apply->resting.runs[index].is_frozen)
+		run_settle(apply, index, &first);
 }
 
 void apply_copy(struct apply *apply, const uint8_t *from, uint8_t *to, uint64_t bytes)

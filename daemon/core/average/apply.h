@@ -61,6 +61,22 @@ struct apply_profile {
 	struct refinement refinement; /* APPLY_REFINE */
 };
 
+/*
+ * An average that equals its frozen weights rests: updates leave it as it is, and do not write it into a slot that has it.
+ * Only the values and the stage's note decide that, so a daemon that has lost this struct computes the same EMA.
+ */
+struct resting {
+	struct resting_run {
+		bool is_frozen;
+		uint32_t slots; /* as bits: those in which the run's averages are known to equal its values */
+	} *runs;                /* owned; by run */
+	uint32_t old, target;   /* the bits of this update's slots; 0: there is none */
+	uint64_t checksum;      /* of all ranks' frozen weights; 0: there are none */
+	struct {
+		uint64_t segment, fence;
+	} slots[SLOT_COUNT_MAX]; /* as this update has found them */
+};
+
 struct apply {
 	const struct plan *plan;           /* borrowed until the update is done */
 	const struct kernel_set *kernels;
@@ -80,6 +96,7 @@ struct apply {
 	 * of it, so it is copied, and no guard looks at it. It is not stored: a new plan finds such buffers in the old slot.
 	 */
 	bool *infinite;
+	struct resting resting;
 	void *owner;                       /* the model */
 
 	/* For the workers alone. */

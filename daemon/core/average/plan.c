@@ -6,6 +6,8 @@
 #include <errno.h>
 #include <stdlib.h>
 
+#include "proto/wire/frozen.h"
+
 enum {
 	BLOCK_COUNT_WANTED = 16, /* few large blocks would leave a worker with nothing to do at the end */
 	BLOCK_ELEMENTS_MIN = PLAN_BLOCK_ELEMENTS / PLAN_BLOCK_PARTS,
@@ -88,12 +90,13 @@ static int rows_append(struct plan *plan, struct run run, uint64_t count, uint64
  * is the outermost dimension of that dense part. The dimension around it repeats the part at a fixed stride, and the
  * dimensions around that one are counted through.
  */
-static int box_append(struct plan *plan, const struct piece *piece, uint32_t rank)
+static int box_append(struct plan *plan, const struct piece *piece, uint32_t rank, uint32_t frozen_bit)
 {
 	const struct tensor *tensor = &plan->geometry->manifest->tensors[piece->tensor];
 	uint32_t inner = tensor->dimension_count;
 	uint64_t dense = 1, strides[DIMENSION_COUNT_MAX + 1] = { 0 }, counter[DIMENSION_COUNT_MAX] = { 0 };
-	struct run run = { .tensor = piece->tensor, .rank = rank, .stage_offset = piece->stage_offset };
+	struct run run = { .tensor = piece->tensor, .rank = rank, .stage_offset = piece->stage_offset,
+			   .frozen_bit = frozen_bit };
 	uint64_t rows, row_stride;
 
 	if (piece->element_count == 0)
@@ -153,8 +156,16 @@ static uint32_t *sweep_order(const struct plan *plan, const struct image *image)
 struct piece_link {
 	uint32_t rank;
 	uint32_t piece;
+	uint32_t frozen_bit;
 	uint32_t next; /* index + 1; 0 ends the chain */
 };
+
+static bool has_frozen_bit(const struct manifest *pieces, uint32_t index)
+{
+	const struct piece *piece = &pieces->pieces[index];
+
+	return piece->element_count * dtype_bytes(pieces->tensors[piece->tensor].dtype) >= FROZEN_BYTES_MIN;
+}
 
 static int runs_make(struct plan *plan, const struct image *image, const struct manifest *const *ranks,
                      uint32_t rank_count)
@@ -173,10 +184,15 @@ static int runs_make(struct plan *plan, const struct image *image, const struct 
 	if (!order || !chains || !links)
 		goto fail;
 	for (uint32_t r = rank_count; r-- > 0;) {
+		uint32_t bit_count = 0;
+
+		for (uint32_t i = 0; i < ranks[r]->piece_count; i++)
+			bit_count += has_frozen_bit(ranks[r], i);
 		for (uint32_t i = ranks[r]->piece_count; i-- > 0;) {
 			uint32_t tensor = ranks[r]->pieces[i].tensor;
 
 			links[link_count] = (struct piece_link){ .rank = r, .piece = i, .next = chains[tensor] };
+			links[link_count].frozen_bit = has_frozen_bit(ranks[r], i) ? --bit_count : UINT32_MAX;
 			chains[tensor] = ++link_count;
 		}
 	}
@@ -184,7 +200,7 @@ static int runs_make(struct plan *plan, const struct image *image, const struct 
 		for (uint32_t link = chains[order[i]]; link != 0; link = links[link - 1].next) {
 			const struct piece_link *at = &links[link - 1];
 
-			code = box_append(plan, &ranks[at->rank]->pieces[at->piece], at->rank);
+			code = box_append(plan, &ranks[at->rank]->pieces[at->piece], at->rank, at->frozen_bit);
 			if (code)
 				goto fail;
 		}

@@ -33,6 +33,7 @@ struct run {
 	uint32_t repeat;
 	uint32_t tensor;
 	uint32_t rank;
+	uint32_t frozen_bit; /* of its piece in a frozen_note; UINT32_MAX: it has none */
 };
 
 struct plan {

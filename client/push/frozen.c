@@ -1,0 +1,109 @@
+/*
+ * Compares frozen weights with their copies in a stage. See frozen.h.
+ */
+#include "client/push/frozen.h"
+
+#include <errno.h>
+#include <stdlib.h>
+#include <string.h>
+
+enum {
+	WINDOW_COUNT = 8, /* in each piece */
+	WINDOW_BYTES_MIN = 64,
+	COMPARED_BYTES = 512 * 1024, /* in one push, in all windows together */
+};
+
+int frozen_set(struct frozen *frozen, const struct fill *fill, const uint64_t *versions)
+{
+	if (!frozen->pieces) {
+		const uint32_t capacity = fill->place_count < FROZEN_COUNT_MAX ? fill->place_count : FROZEN_COUNT_MAX;
+
+		frozen->pieces = calloc(capacity + 1, sizeof(frozen->pieces[0]));
+		if (!frozen->pieces)
+			return -ENOMEM;
+		for (uint32_t i = 0; i < fill->place_count && frozen->count < capacity; i++)
+			if (fill->places[i].bytes >= FROZEN_BYTES_MIN)
+				frozen->pieces[frozen->count++].index = i;
+	}
+	for (struct frozen_piece *piece = frozen->pieces; piece < frozen->pieces + frozen->count; piece++) {
+		if (piece->version != versions[piece->index])
+			piece->data = NULL;
+		piece->version = versions[piece->index];
+	}
+	return 0;
+}
+
+void frozen_finish(struct frozen *frozen)
+{
+	free(frozen->pieces);
+	*frozen = (struct frozen){0};
+}
+
+/* Compares the windows of this turn. They cover the piece in turn_count turns. */
+static bool windows_differ(const uint8_t *values, const uint8_t *copy, uint64_t bytes, uint64_t turn,
+			   uint64_t turn_count)
+{
+	const uint64_t stride = (bytes + WINDOW_COUNT - 1) / WINDOW_COUNT,
+		       share = (stride + turn_count - 1) / turn_count;
+	const uint64_t width = share > WINDOW_BYTES_MIN ? share : WINDOW_BYTES_MIN;
+
+	for (uint64_t at = turn % ((stride + width - 1) / width) * width; at < bytes; at += stride)
+		if (memcmp(values + at, copy + at, width < bytes - at ? width : bytes - at) != 0)
+			return true;
+	return false;
+}
+
+static bool piece_differs(const struct frozen *frozen, const struct frozen_piece *piece, const struct fill *fill,
+			  const void *values, const uint8_t *stage)
+{
+	const struct fill_place *place = &fill->places[piece->index];
+
+	if (piece->data != values)
+		return memcmp(values, stage + place->offset, place->bytes) != 0;
+	return windows_differ(values, stage + place->offset, place->bytes, frozen->turn,
+			      fill->stage_bytes / COMPARED_BYTES + 1);
+}
+
+bool frozen_prepare(struct frozen *frozen, struct fill *fill, const void *const *data, const uint8_t *stage,
+		    struct frozen_note *note)
+{
+	uint8_t bits[sizeof(note->bits)] = {0};
+	bool is_current;
+
+	frozen->turn++;
+	for (uint32_t i = 0; i < frozen->count; i++) {
+		struct frozen_piece *piece = &frozen->pieces[i];
+
+		if (piece->version == 0 || piece->has_changed)
+			continue;
+		piece->has_changed =
+			frozen_note_has(note, i) && piece_differs(frozen, piece, fill, data[piece->index], stage);
+		piece->data = data[piece->index];
+		if (!piece->has_changed)
+			bits[i / 8] |= (uint8_t)(1U << i % 8);
+	}
+	is_current = note->checksum != 0 && note->checksum == frozen->checksum &&
+		     memcmp(bits, note->bits, sizeof(bits)) == 0;
+	if (!is_current)
+		note->checksum = 0;
+	memcpy(note->bits, bits, sizeof(bits));
+	for (uint32_t i = 0; i < frozen->count; i++)
+		fill_leave_out(fill, frozen->pieces[i].index, frozen_note_has(note, i));
+	return is_current;
+}
+
+void frozen_seal(struct frozen *frozen, const struct fill *fill, const uint8_t *stage, struct frozen_note *note)
+{
+	uint64_t chain[2] = {0};
+
+	note->checksum = 1; /* lets the bits count */
+	for (uint32_t i = 0; i < frozen->count; i++) {
+		const struct fill_place *place = &fill->places[frozen->pieces[i].index];
+
+		if (!frozen_note_has(note, i))
+			continue;
+		chain[1] = layout_checksum(stage + place->offset, place->bytes) + i;
+		chain[0] = layout_checksum(chain, sizeof(chain)) | 1;
+	}
+	note->checksum = frozen->checksum = chain[0];
+}

@@ -1,0 +1,46 @@
+/*
+ * Fills a stage without copying the frozen weights that it has already (proto/wire/frozen.h).
+ *
+ * The program says which pieces are frozen, and when it may have written to one; that piece is then compared whole.
+ * PyTorch does not know of writes through .data, so each push also compares a few windows of every piece, which move on
+ * until they have covered it. A piece that has changed is copied in every push from then on.
+ *
+ * Used by one thread at a time.
+ */
+#pragma once
+
+#include <stdbool.h>
+#include <stdint.h>
+
+#include "client/push/fill.h"
+#include "proto/wire/frozen.h"
+
+/* A piece that has a bit in a frozen_note. */
+struct frozen_piece {
+	uint32_t index;
+	uint64_t version; /* as for emad_freeze */
+	const void
+		*data; /* where it was last compared whole or copied; only compared. NULL: it may have changed since */
+	bool has_changed;
+};
+
+struct frozen {
+	uint32_t count;
+	struct frozen_piece *pieces; /* owned; NULL until frozen_set */
+	uint64_t checksum;           /* of the stage that was last filled whole */
+	uint64_t turn;               /* counts the pushes, and moves the windows */
+};
+
+/* versions: one for each piece of `fill`. -ENOMEM. */
+int frozen_set(struct frozen *frozen, const struct fill *fill, const uint64_t *versions);
+void frozen_finish(struct frozen *frozen);
+
+/*
+ * Has `fill` leave out what the stage has, and returns whether that is anything. Writes the bits of the stage's note.
+ * If it returns false, frozen_seal must follow the copy.
+ */
+bool frozen_prepare(struct frozen *frozen, struct fill *fill, const void *const *data, const uint8_t *stage,
+		    struct frozen_note *note);
+
+/* Writes the checksum of a stage that was filled whole. */
+void frozen_seal(struct frozen *frozen, const struct fill *fill, const uint8_t *stage, struct frozen_note *note);

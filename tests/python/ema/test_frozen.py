@@ -1,0 +1,170 @@
+"""Frozen weights cost an update nothing, and the EMA is that of the original class whatever happens to them."""
+
+import contextlib
+import copy
+import ctypes
+import re
+from pathlib import Path
+
+import emad.torch
+import numpy as np
+import pytest
+import torch
+from conftest import chance
+from torch.optim import swa_utils
+
+DECAY = 0.9
+AVERAGE = {"multi_avg_fn": swa_utils.get_ema_multi_avg_fn(DECAY), "use_buffers": True}
+
+
+def make_model(rows=300):
+    model = torch.nn.ModuleDict({"head": torch.nn.Linear(64, 64), "norm": torch.nn.BatchNorm1d(64)})
+    model.update({name: torch.nn.Embedding(rows, 64).requires_grad_(False) for name in ("first", "second")})
+    model.register_buffer("queue", torch.zeros(rows, 64))
+    return model
+
+
+def train(model):
+    for parameter in model.parameters():
+        if parameter.requires_grad:
+            parameter.data.add_(torch.randn_like(parameter))
+    model["norm"](torch.randn(4, 64))
+    model.queue.data[1] += 1
+
+
+def replace_in_stages(old, new):
+    """Replaces a value in all memory that this process shares with the daemon for writing. Returns how often."""
+    count = 0
+    for begin, end in re.findall(r"^(\w+)-(\w+) rw-s .*memfd:emad", Path("/proc/self/maps").read_text(), re.M):
+        values = np.ctypeslib.as_array(
+            (ctypes.c_float * ((int(end, 16) - int(begin, 16)) // 4)).from_address(int(begin, 16))
+        )
+        count += (found := values == old).sum()
+        values[found] = new
+    return count
+
+
+CLASSES = {
+    "ModelEMA": lambda model, **options: emad.torch.ModelEMA(model, **options),
+    "ModelEmaV3": lambda model, **options: emad.torch.ModelEmaV3(model, **options),
+    "AveragedModel": lambda model, **options: emad.torch.AveragedModel(model, **options),
+    "EMA": lambda model, **options: emad.torch.EMA(model, update_every=1, update_after_step=2, **options),
+    "list": lambda model, **options: emad.torch.ExponentialMovingAverage(model.parameters(), DECAY, **options),
+    "EMAModel": lambda model, **options: emad.torch.EMAModel(model.parameters(), **options),
+    "two profiles": lambda model, **options: emad.torch.ModelEMA(model, profiles={"mean": "swa"}, **options),
+}
+
+
+@pytest.mark.parametrize("kind", [*CLASSES, "trained"])
+def test_an_update_does_not_touch_frozen_weights(client, name, kind):
+    """A value is falsified in the stages. The job does not repair it there, and the daemon does not average it."""
+    model = make_model(rows=50_000).requires_grad_(False)
+    model["first"].requires_grad_(kind == "trained")
+    model["head"].requires_grad_()
+    model.queue = torch.zeros(2, 64)
+    model["first"].weight.data[6000, 0] = 12345  # far from the windows that the first pushes compare
+    with CLASSES.get(kind, CLASSES["ModelEMA"])(model, client=client, name=name) as ema:
+        update = {
+            "AveragedModel": lambda: ema.update_parameters(model),
+            "EMA": lambda: ema.update(),
+            "list": lambda: ema.update(),
+            "EMAModel": lambda: ema.step(model.parameters()),
+        }.get(kind, lambda: ema.update(model))
+        for step in range(12):
+            if step == 6:
+                assert replace_in_stages(12345, -54321) > 0
+            model["head"].weight.data += 1
+            update()
+            ema.flush()
+        if kind == "trained":
+            assert replace_in_stages(12345, 0) > 0
+        else:
+            assert replace_in_stages(12345, 0) == 0
+            with client.view(name) as view:
+                assert any((value == 12345).any() for value in view.state_dict().values())
+
+
+def _write_through_data(model):
+    model["first"].weight.data.mul_(0.5)
+
+
+def _write_one_element(model):
+    with torch.no_grad():
+        model["second"].weight[123, 5] += 1
+
+
+def _replace_memory(model):
+    values = model["second"].weight.data.clone()
+    values[77, 3] += 1
+    model["second"].weight.data = values
+
+
+CHANGES = {
+    "unfrozen": lambda model: model["first"].requires_grad_(),
+    "frozen again": lambda model: model["first"].requires_grad_(False),
+    "loaded": lambda model: model["second"].load_state_dict({"weight": torch.randn_like(model["second"].weight)}),
+    "loaded alike": lambda model: model.load_state_dict(copy.deepcopy(model.state_dict())),
+    "written through .data": _write_through_data,
+    "one element": _write_one_element,
+    "other memory": _replace_memory,
+}
+
+
+@pytest.mark.long
+@pytest.mark.quick("unfrozen-False", "written through .data-True", "one element-False")
+@pytest.mark.parametrize("non_blocking", [False, True])
+@pytest.mark.parametrize("first_change", CHANGES)
+def test_the_ema_is_that_of_the_original(client, name, first_change, non_blocking):
+    draw, model = chance(), make_model(rows=9000)
+    optimizer, original = torch.optim.SGD(model.parameters(), 0), swa_utils.AveragedModel(model, **AVERAGE)
+    options = {"client": client, "name": name, "optimizer": optimizer, "non_blocking": non_blocking}
+    with emad.torch.AveragedModel(model, **AVERAGE, **options) as ema, contextlib.ExitStack() as views:
+        saved = None
+        for step in range(40):
+            optimizer.step()
+            train(model)
+            if step == 8 or (step > 16 and draw.random() < 0.2):
+                CHANGES[first_change if step == 8 else draw.choice(list(CHANGES))](model)
+            ema.update_parameters(model)
+            original.update_parameters(model)
+            event = draw.randrange(12)
+            if event == 0:
+                with ema.average_parameters(model):
+                    pass
+            elif event == 1:  # The next updates go to other slots.
+                views.close()
+                views.enter_context(client.view(name))
+            elif event == 2:
+                saved = copy.deepcopy((ema.state_dict(), original.state_dict()))
+            elif event == 3 and saved:
+                views.close()
+                ema.load_state_dict(saved[0])
+                original.load_state_dict(saved[1])
+            if step % 8 == 7:
+                ours, theirs = ema.module.state_dict(), original.module.state_dict()
+                for key in (key for key, value in theirs.items() if value.is_floating_point()):
+                    torch.testing.assert_close(ours[key], theirs[key], msg=f"{key} at step {step}")
+
+
+def test_a_single_element_written_through_data_is_found_in_time(client, name):
+    model = make_model(rows=9000)
+    with emad.torch.ModelEMA(model, schedule="constant:decay=0", client=client, name=name) as ema:
+        for step in range(20):
+            if step == 4:
+                model["second"].weight.data[-1, -1] += 1
+            ema.update(model)
+        assert torch.equal(ema.ema["second"].weight, model["second"].weight)
+
+
+def test_frozen_weights_stay_exact_in_every_version_and_through_a_restart(own_daemon):
+    model = make_model()
+    with emad.Client(own_daemon.url, None) as client, emad.torch.ModelEMA(model, 0.999, 1, client=client) as ema:
+        for step in range(12):
+            train(model)
+            ema.update(model)
+            ema.flush()
+            with client.view(ema.name) as view:
+                assert torch.equal(view.state_dict()["first.weight"], model["first"].weight)
+            if step == 5:
+                own_daemon.stop()
+                own_daemon.start()

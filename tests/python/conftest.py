@@ -571,13 +571,6 @@ def no_late_warnings(monkeypatch):
 
 
 @pytest.fixture(autouse=True)
-def separate_jobs(monkeypatch):
-    """Tests play one job after the other in one process. Those of the warning about that override this fixture."""
-    if "torch" in sys.modules:
-        monkeypatch.setattr("emad._ema.resume.messages._is_rerun", lambda *_: False)
-
-
-@pytest.fixture(autouse=True)
 def pace_warning(monkeypatch):
     """Turns off the warning about slow steps, which a busy machine would bring in any test. Its own tests override this fixture."""
     monkeypatch.setattr("emad._push.pace._SLOW_WINDOWS", float("inf"))

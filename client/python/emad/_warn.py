@@ -17,29 +17,22 @@ class EmadWarning(RuntimeWarning):
 class ResumeWarning(EmadWarning):
     """A resume is not exact, or emad had to guess which run the weights belong to.
 
-    If a job loads no EMA state and passes none of ``resume=``, ``rewind=`` and ``updates=``, emad compares its weights
-    with the runs stored under its name, at the first update or read. If that is not conclusive, emad acts as follows:
+    If a job loads no EMA state and passes no ``resume=``, emad looks at its optimizer and compares its weights with the
+    runs stored under its name, at the first update or read:
 
-    - If the weights are from an earlier step of a run, the EMA rolls back to the stored version nearest to that step.
-      If that version is from a later step than the weights, updates are skipped until training has passed it.
-    - If the weights are from a run but the optimizer has not stepped yet (is fresh), the EMA resumes only if they are
-      the run's latest weights. Otherwise the job counts as fine-tuning, and a new EMA starts.
-    - If the weights only resemble those of the run, as after saving in half precision, the EMA resumes from the last
-      stored version at or before the optimizer's step. If there is none, a new EMA starts. If the run skipped steps
-      because of ``every=``, the EMA resumes from the nearest version instead. With a fresh optimizer a new EMA starts,
-      and reading it before its first update gives the raw weights.
+    - Without a loaded optimizer a new EMA starts, also from the weights of a run. An optimizer without state, such as
+      plain SGD, counts as loaded only if it was given as ``optimizer=`` before its ``load_state_dict()``.
+    - If the weights are from an earlier step of a run, or only resemble it, as after saving in half precision, the EMA
+      resumes from the last stored version at or before the job's step. If there is none, a new EMA starts.
     - With weights that resemble an imported run, the EMA resumes.
-    - If the model has different layers, a new EMA starts if the optimizer is fresh. Otherwise emad raises an error.
+    - If the model has different layers, a new EMA starts, or emad raises an error if the optimizer was loaded.
     - If an optimizer that has stepped is loaded after the constructor, and there is no EMA to resume, the new EMA
       starts from the loaded weights instead of the constructor's.
+    - A job that does not train reads the stored EMA if it has the run's latest weights. Otherwise it reads its own
+      weights, with this warning, and its scores are not stored.
 
-    Two kinds of job may read the stored run although they later start a new one. To avoid that, pass
-    ``resume="never"``:
-
-    - A job without ``optimizer=`` that reads the EMA before its first step gets the stored values and count. The
-      warning may come as late as the first update or the exit.
-    - A sharded job that loads weights after the constructor, and calls ``save()`` or ``score()`` before it updates or
-      loads a state, saves or scores the stored run, because one rank alone cannot tell whose weights those are.
+    A sharded job that loads weights after the constructor, and calls ``save()`` or ``score()`` before it updates or
+    loads a state, saves or scores the stored run, because one rank alone cannot tell whose weights those are.
 
     If the name already has a run, emad keeps a copy of the model's initial weights in host memory (one per node under
     DDP) until the job updates the EMA, loads a state, or reads the stored version that matches its weights. With

@@ -211,6 +211,7 @@ def test_a_resume_by_name_and_a_callback_s_checkpoint_take_no_copy(device, clien
     with Usage(device) as usage:
         for count in (1, 2):
             with CallbackEMA(model, **options) as ema:
+                optimizer.load_state_dict(optimizer.state_dict())
                 optimizer.step()
                 ema.update(model)
                 ema.resume(ema.state_dict()["ema"], ema.updates, ema.extras(True, with_values=True))

@@ -23,6 +23,7 @@ def test_a_rerun_an_evaluation_and_a_resume_by_name(device, client, name, kind, 
     with client.view(name) as view:
         assert view.step == 4
     with training.make() as training.ema:
+        training.optimizer.load_state_dict(training.optimizer.state_dict())
         assert training.shown() == found[0]
         training.train(1).ema.flush()
     with client.view(name) as view:

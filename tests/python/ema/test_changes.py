@@ -141,6 +141,7 @@ def test_an_assigned_decay_keeps_the_registration_and_binds_no_later_job(own_dae
         assert decay() == 0.7
         training.ema.close()
         training.ema = training.make()
+        training.optimizer.load_state_dict(training.optimizer.state_dict())
         training.train(1).ema.close()
         assert decay() == 0.8
 

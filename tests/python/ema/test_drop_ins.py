@@ -269,7 +269,7 @@ def test_model_ema_v3_has_a_constant_decay_where_nobody_tells_the_step(client, n
     options = {"use_warmup": True, "min_decay": 0.1}
     theirs, generator = timm_class()(model, 0.9, **options), torch.Generator().manual_seed(1)
     for _ in range(2):
-        with ModelEmaV3(model, 0.9, name=name, client=client, **options) as ours:
+        with ModelEmaV3(model, 0.9, name=name, client=client, resume="auto", **options) as ours:
             for _ in range(3):
                 change(model, generator)
                 for one in (ours, theirs):

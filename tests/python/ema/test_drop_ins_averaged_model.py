@@ -307,7 +307,7 @@ def test_a_function_of_one_s_own_goes_on_from_what_the_average_is(client, name, 
 
     with AveragedModel(model, name=name, client=client, **function) as averaged:
         update(averaged)
-    with AveragedModel(model, name=name, client=client, **function) as averaged:
+    with AveragedModel(model, name=name, client=client, resume="must", **function) as averaged:
         update(averaged)
         for one in (averaged, reference):
             torch.nn.init.ones_(one.module.head.weight)

@@ -139,6 +139,7 @@ def restarted(training):
     """The constructor has found the run of an earlier job under its name."""
     training.ema.close()
     training.ema = training.make()
+    training.optimizer.load_state_dict(training.optimizer.state_dict())
     return training
 
 

@@ -532,7 +532,7 @@ def test_a_named_average_is_continued_by_the_next_process(client, daemon, name, 
             change(model)
             ema.update(model)
             reference.update(model)
-    with ModelEMA(model, name=name, url=daemon.url) as ema:
+    with ModelEMA(model, name=name, url=daemon.url, resume="auto") as ema:
         assert ema.updates == 3
         change(model)
         ema.update(model)

@@ -12,6 +12,7 @@ def test_two_averages_without_an_optimizer_go_on_at_its_first_step(client, name)
         averages = [
             emad.torch.ModelEMA(part, name=f"{name}/{index}", client=client) for index, part in enumerate(model)
         ]
+        optimizer.load_state_dict(optimizer.state_dict())
         sum(parameter.square().sum() for parameter in model.parameters()).backward()
         optimizer.step()
         for part, average in zip(model, averages):

@@ -257,7 +257,7 @@ def test_a_run_that_an_earlier_release_began_without_them_resumes(client, name, 
     with client.trainer(name, state, profiles={"ema": HALF}, buffers=buffers) as trainer:
         trainer.push(1, state, wait=True)
     saved = {**state, **{key: getattr(model, key) for key in absent if hasattr(model, key)}}
-    with emad.torch.ModelEMA(model, schedule=HALF, name=name, client=client) as ema:
+    with emad.torch.ModelEMA(model, schedule=HALF, name=name, client=client, resume="must") as ema:
         assert ema.state_dict()["ema"].keys() == saved.keys()
         ema.update(model)
         assert ema.updates == 2

@@ -54,11 +54,12 @@ class Job:
 @pytest.mark.parametrize("lost", [0, 30], ids=["last step", "earlier step"])
 def test_a_job_resumes_by_name_between_two_copies(client, name, every, lost):
     first = Job(client, name).train(43)
-    checkpoint = first.checkpoint()
+    checkpoint, last = first.checkpoint(), first.ema.state_dict()["ema"]
     with first.ema:
-        last = first.train(lost).ema.state_dict()["ema"]
+        first.ema.score(accuracy=1)  # This stores the last copy.
+        first.train(lost)
     second = Job(client, name).load(checkpoint)
-    with pytest.warns(emad.ResumeWarning, match="at step 43 with the nearest EMA"):
+    with pytest.warns(emad.ResumeWarning, match="at step 43 with the last EMA"):
         second.train(1)
     assert second.ema.updates == 44
     torch.testing.assert_close(second.ema.state_dict()["ema"], last, rtol=0, atol=0.01)

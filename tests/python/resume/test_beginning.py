@@ -64,9 +64,11 @@ def test_an_average_goes_on_though_the_first_step_is_left_out(client, name, give
 
 def test_changed_buffers_do_not_begin_an_average_anew(client, name):
     model = torch.nn.Sequential(torch.nn.Linear(4, 3), torch.nn.BatchNorm1d(3))
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
     with emad.torch.ModelEMA(model, name=name, client=client) as ema:
         ema.update(model)
-    with emad.torch.ModelEMA(model, name=name, client=client) as ema:
+    with emad.torch.ModelEMA(model, name=name, client=client, optimizer=optimizer) as ema:
+        optimizer.load_state_dict(optimizer.state_dict())
         model(torch.randn(8, 4))  # the first forward pass changes the running means
         ema.update(model)
         assert ema.updates == 2
@@ -76,31 +78,39 @@ def test_changed_buffers_do_not_begin_an_average_anew(client, name):
 
 
 @pytest.mark.parametrize("optimizer", [torch.optim.Adam, torch.optim.SGD])
-def test_a_training_that_went_back_has_the_average_of_an_uninterrupted_one(client, name, optimizer):
-    script = Script(client, name, optimizer=optimizer)
-    checkpoint = script.train(1, 5)
-    script.train(6, 8)
+@pytest.mark.parametrize("way", ["weights", "rounded weights", "updates"])
+@pytest.mark.parametrize("stored", [None, 3, 5])
+def test_a_training_that_went_back_has_nothing_of_the_abandoned_steps(client, name, optimizer, way, stored):
+    """It goes back from step 9 to step 5. The daemon has step 9 and maybe step `stored`."""
+    script, expected = Script(client, name, optimizer=optimizer), None
+    for step in range(1, 6):
+        checkpoint = script.train(step, step)
+        if step == stored:
+            expected = script.average()
+            script.ema.score(accuracy=1)
+    script.train(6, 9)
     script.end()
-    script = Script(client, name, optimizer=optimizer, checkpoint=checkpoint)
-    with pytest.warns(emad.ResumeWarning):  # the daemon has no version of step 5
-        script.train(6, 6)
-    assert script.ema.updates == 6
-    script.train(7, 12)
-    assert same(script.end(), whole(client, name, optimizer=optimizer))
-
-
-def test_a_training_killed_again_before_it_has_caught_up_has_the_average_of_an_uninterrupted_one(client, name):
-    script = Script(client, name)
-    checkpoint = script.train(1, 3)
-    script.train(4, 9)
-    script.end()
-    script = Script(client, name, checkpoint=checkpoint)
-    checkpoint = script.train(4, 5)
-    script.train(6, 6)
-    script.end()
-    script = Script(client, name, checkpoint=checkpoint)
-    script.train(6, 12)
-    assert same(script.end(), whole(client, name))
+    if way == "rounded weights":
+        checkpoint["model"] = {key: value.bfloat16().float() for key, value in checkpoint["model"].items()}
+    counts_steps = optimizer is torch.optim.Adam or way != "rounded weights"
+    expected = expected if counts_steps else None
+    options = {"updates": 5} if way == "updates" else {}
+    if options:
+        script = Script(client, name, optimizer=optimizer, checkpoint=checkpoint, **options)
+    else:
+        script = Script(client, name, optimizer=optimizer, checkpoint=checkpoint, loads_late=True)
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        if expected or optimizer is torch.optim.Adam:
+            assert same(script.average(), expected or checkpoint["model"])
+        start = expected or (checkpoint["model"] if options or optimizer is torch.optim.Adam else script.average())
+        weights = script.train(6, 6)["model"]
+    is_exact = stored == 5 and way != "rounded weights"
+    assert any(one.category is emad.ResumeWarning for one in caught) != is_exact or not counts_steps
+    assert script.ema.updates == (6 if expected or options else 1)
+    share = 0.5 ** (6 - stored) if expected else 0.5
+    torch.testing.assert_close(script.end(), {key: share * start[key] + (1 - share) * weights[key] for key in start})
+    assert 9 in [row["step"] for row in client.history(name)["archived"]]
 
 
 def test_a_stored_model_that_is_tuned_with_a_new_optimizer_begins_anew(client, name):
@@ -118,17 +128,15 @@ def test_a_stored_model_that_is_tuned_with_a_new_optimizer_begins_anew(client, n
     assert same(script.end(), alone.end())
 
 
-@pytest.mark.parametrize("options", [{"updates": 5}, {"updates": 5, "rewind": "back"}])
-def test_no_step_counts_twice_when_a_script_gives_the_updates_of_its_checkpoint(client, name, options):
+def test_no_step_counts_twice_when_a_script_asks_to_go_back(client, name):
     script = Script(client, name)
     checkpoint = script.train(1, 5)
     script.train(6, 10)
     script.end()
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        script = Script(client, name, checkpoint=checkpoint, **options)
+    with warnings.catch_warnings():
+        warnings.simplefilter("error", emad.ResumeWarning)
+        script = Script(client, name, checkpoint=checkpoint, updates=5, rewind="back")
         script.train(6, 12)
-    assert ("rewind" in options) != any(warning.category is emad.ResumeWarning for warning in caught)
     assert same(script.end(), whole(client, name))
 
 
@@ -185,6 +193,20 @@ def test_a_cell_that_is_run_again_begins_anew(client, name, caplog, gives, seed)
     assert len(caplog.records) == 1
 
 
+@pytest.mark.parametrize("gives", [True, False])
+@pytest.mark.parametrize("optimizer", [torch.optim.Adam, torch.optim.SGD])
+def test_a_second_stage_begins_anew_and_is_told_how_to_continue(client, name, gives, optimizer):
+    first = Script(client, name, optimizer=optimizer)
+    weights = {"model": first.train(1, 8)["model"]}
+    first.end()
+    second = Script(client, name, optimizer=optimizer, checkpoint=weights, gives=gives)
+    assert same(second.average(), weights["model"])  # as a teacher is read
+    with pytest.warns(emad.ResumeWarning, match="Starting a new EMA.*resume='must'"):
+        second.train(1, 12)
+    assert same(second.end(), whole(client, name, optimizer=optimizer, checkpoint=weights))
+    assert [row["step"] for row in client.history(name)["archived"]] == [8]
+
+
 def test_flags_in_an_optimizer_s_state_are_no_steps():
     """Every Learner of fastai marks the biases so."""
     model = torch.nn.Linear(4, 3)
@@ -229,8 +251,14 @@ def test_a_script_that_only_reads_the_average_does_not_replace_it(client, name):
     script = Script(client, name)
     script.train(1, 4)
     average = script.end()
-    with emad.torch.ModelEMA(torch.nn.Linear(4, 3), name=name, client=client, schedule=HALF) as ema:
+    with emad.torch.ModelEMA(copy.deepcopy(script.model), name=name, client=client, schedule=HALF) as ema:
         assert same(ema.state_dict()["ema"], average)
+    with emad.torch.ModelEMA(other := torch.nn.Linear(4, 3), name=name, client=client, schedule=HALF) as ema:
+        with pytest.warns(emad.ResumeWarning, match="raw weights.*resume='must'"):
+            assert torch.equal(ema.ema(torch.ones(4)), other(torch.ones(4)))
+        with pytest.warns(emad.ResumeWarning, match="score is not stored"):
+            ema.score(accuracy=1)
+    assert client.show(name)["step"] == 4 and not client.scores(name)
     script = Script(client, name, seed=1)
     assert not same(script.average(), average)  # a training, which has an optimizer, begins anew
 
@@ -306,10 +334,8 @@ def test_a_cell_that_is_run_again_with_another_width_begins_anew(client, name, c
         model = torch.nn.Linear(5, 3)
         return emad.torch.ModelEMA(model, name=name, client=client, **options), model
 
-    with pytest.raises(
-        emad.ManifestError, match='resume="adapt"'
-    ):  # without an optimizer this may be a script that reads the average
-        wider()
+    with pytest.raises(emad.ManifestError, match='resume="adapt"'):
+        wider(resume="must")
     optimizer = torch.optim.Adam([torch.zeros(1)])
     ema, model = wider(optimizer=optimizer)
     with ema:
@@ -377,8 +403,8 @@ def test_a_script_that_only_reads_the_average_leaves_it_its_profiles(client, nam
     script = Script(client, name, schedule=f"{HALF};copy=bias", precision="f64", profiles={"raw": "raw"})
     script.train(1, 4)
     average, profiles = script.end(), client.show(name)["profiles"]
-    with emad.torch.ModelEMA(torch.nn.Linear(4, 3), name=name, client=client) as ema:
-        assert same(ema.state_dict()["ema"], average)
+    with emad.torch.ModelEMA(copy.deepcopy(script.model), name=name, client=client) as ema:
+        torch.testing.assert_close(dict(ema.state_dict()["ema"]), average, check_dtype=False)
     assert client.show(name)["profiles"] == profiles
 
 

@@ -12,6 +12,9 @@ from conftest import BUILD
 from emad._ema import first_step
 from users_script import HALF, Script, bring_back, reasons, same, whole
 
+# It has no state, so only its load_state_dict() shows that a job resumes.
+PLAIN_SGD = {"optimizer": torch.optim.SGD, "loads_late": True}
+
 
 def test_a_training_that_ends_before_its_first_update_leaves_the_run_as_it_is(client, name):
     script = Script(client, name)
@@ -24,7 +27,7 @@ def test_a_training_that_ends_before_its_first_update_leaves_the_run_as_it_is(cl
 
 
 @pytest.mark.parametrize(
-    "options", [{}, {"loads_late": True}, {"gives": False, "loads_late": True}, {"optimizer": torch.optim.SGD}]
+    "options", [{}, {"loads_late": True}, {"gives": False, "loads_late": True}, PLAIN_SGD]
 )
 @pytest.mark.parametrize("is_written", [False, True])
 def test_an_average_comes_back_to_a_training_that_was_once_started_without_its_checkpoint(
@@ -63,6 +66,7 @@ def test_two_trainings_that_take_turns_under_one_name_keep_their_averages(client
 def test_an_average_that_comes_back_goes_back_with_its_training(client, name):
     script = Script(client, name)
     checkpoint = script.train(1, 5)
+    script.ema.score(accuracy=1)  # This stores the step.
     script.train(6, 8)
     script.end()
     script = Script(client, name, seed=1)
@@ -133,7 +137,7 @@ def test_an_archived_run_comes_back_while_an_evaluator_reads(client, name, optim
     script = Script(client, name, seed=1, optimizer=optimizer)
     script.train(1, 2)
     script.end()
-    script = Script(client, name, checkpoint=checkpoint, optimizer=optimizer)
+    script = Script(client, name, checkpoint=checkpoint, optimizer=optimizer, loads_late=True)
     with client.view(name) as view:
         script.train(9, 12)
         assert view.step == 2

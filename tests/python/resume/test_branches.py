@@ -65,7 +65,7 @@ def test_a_job_returns_to_its_first_attempt(script, resume):
     script.do("resume_from_state", early)
     script.train(10)
     script.do("score")
-    script.do(resume, first)
+    script.do(resume, first, True)
     assert first.version in script.reference.current.scores
 
 
@@ -74,7 +74,7 @@ def test_earlier_weights_with_other_profiles_go_back_to_a_version_that_is_still_
     early = script.train(6).version
     script.train(8)
     script.episode.end_trainer("net")
-    script.episode.resume_by_name("net", early.weights, ["ema", "slow", *PROFILES[1:]], None)
+    script.episode.resume_by_name("net", early.weights, ["ema", "slow", *PROFILES[1:]], early.step)
     checks.served(script.episode, "net")
 
 
@@ -114,7 +114,7 @@ def test_steps_that_are_computed_again_lose_their_snapshots_and_late_scores(scri
     script.lose_memory()
     script.do("finish_evaluation")
     assert script.reference.current.scores
-    script.do("resume_from_weights", early)
+    script.do("resume_from_weights", early, True)
     assert not script.reference.current.scores
     script.episode.daemon.said(r"net: moved 4 snapshots .* to posthoc-\w+\.old-\d+")
 

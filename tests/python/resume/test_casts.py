@@ -35,7 +35,8 @@ class Job(Training):
 
     def step(self):
         self.steps += 1
-        self.model.zero_grad()
+        for weight in self.model.parameters():
+            weight.grad = torch.zeros_like(weight)
         self.optimizer.step()
         for number, weight in enumerate(self.model.parameters()):
             values = torch.randn(weight.shape, generator=torch.Generator().manual_seed(10 * self.steps + number))
@@ -59,6 +60,7 @@ def test_a_later_start_averages_as_the_first(client, name, kind, cast, way):
     with (second := Job(kind, cast, client=client, name=name)).ema:
         if way != "from scratch":
             second.model.load_state_dict(weights)
+            second.optimizer.load_state_dict(first.optimizer.state_dict())
             second.steps = 3
         if "state" in way:
             second.ema.load_state_dict(state)

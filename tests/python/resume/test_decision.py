@@ -32,8 +32,8 @@ TABLE = {
          Action.WAIT_NEW, Reason.UNDECIDED, 0, 0),
     "constructor with other tensors and a used optimizer refuses":
         (Facts("construction", Run(0), mismatch="tensors", optimizer="stepped"), Action.REFUSE, Reason.MISMATCH, 0, 0),
-    "constructor with other tensors and no optimizer refuses":
-        (Facts("construction", Run(0), mismatch="tensors"), Action.REFUSE, Reason.MISMATCH, 0, 0),
+    "constructor with other tensors and no optimizer waits":
+        (Facts("construction", Run(0), mismatch="tensors"), Action.WAIT_NEW, Reason.UNDECIDED, 0, 0),
     "constructor with resume must refuses other profiles":
         (Facts("construction", UNKNOWN, mismatch="profiles", resume="must"), Action.REFUSE, Reason.MISMATCH, 0, 0),
     "constructor refuses other profiles if the run has no checksums":
@@ -43,23 +43,28 @@ TABLE = {
     # An early read replaces nothing either, because a load may follow it.
     "early read with unknown weights gets the initial values":
         (Facts("peek", UNKNOWN, optimizer="fresh"), Action.WAIT_NEW, Reason.UNDECIDED, 0, 0),
-    "early read does not roll back to an inexact step":
-        (Facts("peek", EARLIER, optimizer="stepped"), Action.WAIT, Reason.UNPROVEN, 5, 0),
-    "early read of an evaluation script gets the stored run":
-        (Facts("peek", UNKNOWN, is_training=False), Action.WAIT, Reason.UNPROVEN, 8, 0),
+    "early read gets no abandoned step":
+        (Facts("peek", EARLIER, optimizer="stepped"), Action.ROLL_BACK, Reason.EARLIER_WEIGHTS, 5, 4),
+    "evaluation with other weights does not get the stored run":
+        (Facts("peek", UNKNOWN, is_training=False), Action.WAIT_NEW, Reason.UNDECIDED, 0, 0),
+    "evaluation with the newest weights gets the stored run":
+        (Facts("peek", NEWEST, is_training=False), Action.CONTINUE, Reason.ASKED, 8, 0),
     # Without a state the weights decide.
     "new name starts at step 0":
         (Facts("use", CREATED, optimizer="fresh"), Action.CONTINUE, Reason.NO_RUN, 0, 0),
     "new name with a used optimizer has no EMA of its steps":
         (Facts("use", CREATED, optimizer="stepped"), Action.CONTINUE, Reason.NO_EMA_OF_STEPS, 0, 0),
-    "newest weights resume the run":
-        (Facts("use", NEWEST), Action.CONTINUE, Reason.NEWEST_WEIGHTS, 8, 0),
-    "earlier weights roll back to the nearest version":
+    "newest weights and the optimizer resume the run":
+        (Facts("use", NEWEST, optimizer="stepped"), Action.CONTINUE, Reason.NEWEST_WEIGHTS, 8, 0),
+    "optimizer of an earlier EMA in this process resumes nothing":
+        (Facts("use", NEWEST, optimizer="stepped", is_optimizer_used=True),
+         Action.START_NEW, Reason.FRESH_OPTIMIZER, 0, 0),
+    "earlier weights roll back to the last version before them":
         (Facts("use", EARLIER, optimizer="stepped"), Action.ROLL_BACK, Reason.EARLIER_WEIGHTS, 5, 4),
     "earlier weights with a fresh optimizer start a new run":
         (Facts("use", EARLIER, optimizer="fresh"), Action.START_NEW, Reason.FRESH_OPTIMIZER, 0, 0),
-    "updates option behind the run keeps the run":
-        (Facts("use", EARLIER, updates=5), Action.CONTINUE, Reason.RUN_IS_AHEAD, 5, 0),
+    "updates option behind the run rolls it back":
+        (Facts("use", EARLIER, updates=5), Action.ROLL_BACK, Reason.EARLIER_WEIGHTS, 5, 4),
     "initial weights start a new run":
         (Facts("use", Run(8, Match.INITIAL)), Action.START_NEW, Reason.INITIAL_WEIGHTS, 0, 0),
     "unknown weights start a new run":
@@ -70,7 +75,7 @@ TABLE = {
     "similar weights with far more optimizer steps keep the count of the run":
         (Facts("use", ALIKE, optimizer="stepped", optimizer_steps=80), Action.CONTINUE, Reason.UNKNOWN_WEIGHTS, 8, 0),
     "similar weights before the oldest version start a new run":
-        (Facts("use", ALIKE, optimizer="stepped", optimizer_steps=3), Action.START_NEW, Reason.UNKNOWN_WEIGHTS, 0, 0),
+        (Facts("use", ALIKE, optimizer="stepped", optimizer_steps=3), Action.START_NEW, Reason.NO_EARLIER_VERSION, 0, 0),
     "similar weights between two versions roll back to the earlier one":
         (Facts("use", ALIKE, optimizer="stepped", optimizer_steps=7), Action.ROLL_BACK, Reason.UNKNOWN_WEIGHTS, 7, 4),
     "weights of an archived run restore it":
@@ -84,8 +89,8 @@ TABLE = {
         (Facts("use", UNKNOWN, optimizer="stepped", assigned=3), Action.START_NEW, Reason.OTHER_WEIGHTS, 3, 0),
     "similar weights with a fresh optimizer start a new run":
         (Facts("use", ALIKE, optimizer="fresh"), Action.START_NEW, Reason.OTHER_WEIGHTS, 0, 0),
-    "newest weights resume even with a fresh optimizer":
-        (Facts("use", NEWEST, optimizer="fresh"), Action.CONTINUE, Reason.FRESH_OPTIMIZER, 8, 0),
+    "newest weights with a fresh optimizer start a new run":
+        (Facts("use", NEWEST, optimizer="fresh"), Action.START_NEW, Reason.FRESH_OPTIMIZER, 0, 0),
     "earlier weights of an archived run with a fresh optimizer start a new run":
         (Facts("use", UNKNOWN, (EARLIER,), optimizer="fresh"), Action.START_NEW, Reason.FRESH_OPTIMIZER, 0, 0),
     "weights loaded after the constructor restart a new run":
@@ -103,17 +108,16 @@ TABLE = {
         (Facts("use", Run(8, has_gaps=True), optimizer="fresh"), Action.START_NEW, Reason.OTHER_WEIGHTS, 0, 0),
     "early read with similar weights of a run with gaps keeps the reason":
         (Facts("peek", GAPS, optimizer="fresh"), Action.WAIT_NEW, Reason.SIMILAR_WEIGHTS, 0, 0),
-    "similar weights of a run with gaps roll back to the nearest version even if it is later":
+    "similar weights of a run with gaps take no later version":
         (Facts("use", replace(GAPS, step=12), optimizer="stepped", optimizer_steps=7, is_every_auto=True),
-         Action.ROLL_BACK, Reason.UNKNOWN_WEIGHTS, 7, 8),
-    "similar weights of a run with gaps roll back even before the oldest version":
-        (Facts("use", GAPS, optimizer="stepped", optimizer_steps=3, every=4),
-         Action.ROLL_BACK, Reason.UNKNOWN_WEIGHTS, 3, 4),
-    "every 1 takes no later version on a guess even if the run has gaps":
-        (Facts("use", GAPS, optimizer="stepped", optimizer_steps=3), Action.START_NEW, Reason.UNKNOWN_WEIGHTS, 0, 0),
+         Action.ROLL_BACK, Reason.UNKNOWN_WEIGHTS, 7, 4),
+    "initial weights are no version to resume from":
+        (Facts("use", replace(EARLIER, versions=frozenset({0, 6})), optimizer="stepped"),
+         Action.START_NEW, Reason.NO_EARLIER_VERSION, 0, 0),
     # With every="auto", the previous job may have copied only one step in EVERY_MAX.
-    "stateless optimizer with every auto resumes a similar run with gaps":
-        (Facts("use", GAPS, optimizer="stateless", is_every_auto=True), Action.CONTINUE, Reason.UNKNOWN_WEIGHTS, 8, 0),
+    "loaded stateless optimizer resumes a similar run with gaps":
+        (Facts("use", GAPS, optimizer="stateless", is_optimizer_loaded=True),
+         Action.CONTINUE, Reason.UNKNOWN_WEIGHTS, 8, 0),
     "stateless optimizer with a given every does not resume a similar run with gaps":
         (Facts("use", GAPS, optimizer="stateless"), Action.START_NEW, Reason.SIMILAR_WEIGHTS, 0, 0),
     "stateless optimizer with every auto does not resume a similar run without gaps":
@@ -199,13 +203,14 @@ TABLE = {
     "constructor with moved shards and resume auto shows the run":
         (Facts("construction", UNKNOWN, is_moved=True, resume="auto"), Action.WAIT, Reason.UNDECIDED, 8, 0),
     "early read with the weights of step 1 continues":
-        (Facts("peek", FIRST), Action.CONTINUE, Reason.NEWEST_WEIGHTS, 1, 0),
+        (Facts("peek", FIRST, optimizer="stepped"), Action.CONTINUE, Reason.NEWEST_WEIGHTS, 1, 0),
     "early read of an empty run waits":
         (Facts("peek", Run(0, Match.NEWEST, is_created=True)), Action.WAIT, Reason.UNDECIDED, 0, 0),
     "early read with the newest weights and a fresh optimizer waits":
-        (Facts("peek", NEWEST, optimizer="fresh"), Action.WAIT, Reason.UNPROVEN, 8, 0),
+        (Facts("peek", NEWEST, optimizer="fresh"), Action.WAIT_NEW, Reason.SIMILAR_WEIGHTS, 0, 0),
     "early read rolls back to an exact step":
-        (Facts("peek", replace(EARLIER, match_step=4)), Action.ROLL_BACK, Reason.EARLIER_WEIGHTS, 4, 4),
+        (Facts("peek", replace(EARLIER, match_step=4), optimizer="stepped"),
+         Action.ROLL_BACK, Reason.EARLIER_WEIGHTS, 4, 4),
     "early read of a created run does not prove it":
         (Facts("peek", replace(UNKNOWN, is_created=True)), Action.WAIT, Reason.UNDECIDED, 0, 0),
     "moved shards are adapted for resume auto":
@@ -217,9 +222,10 @@ TABLE = {
     "resume auto ignores the archive":
         (Facts("use", UNKNOWN, (NEWEST,), resume="auto"), Action.CONTINUE, Reason.ASKED, 8, 0),
     "matching run of step 1 beats the archive":
-        (Facts("use", FIRST, (NEWEST,)), Action.CONTINUE, Reason.NEWEST_WEIGHTS, 1, 0),
+        (Facts("use", FIRST, (NEWEST,), optimizer="stepped"), Action.CONTINUE, Reason.NEWEST_WEIGHTS, 1, 0),
     "archived run of step 1 is restored":
-        (Facts("use", Run(0, Match.INITIAL), (FIRST,)), Action.BRING_BACK, Reason.ARCHIVED_RUN, 1, 0),
+        (Facts("use", Run(0, Match.INITIAL), (FIRST,), optimizer="stepped"),
+         Action.BRING_BACK, Reason.ARCHIVED_RUN, 1, 0),
     "archived run of step 0 is not restored":
         (Facts("use", Run(0), (Run(0, Match.NEWEST),)), Action.START_NEW, Reason.NO_RUN, 0, 0),
     "updates option resumes a run without checksums":
@@ -324,10 +330,10 @@ def test_the_archived_run_with_the_best_evidence_comes_back():
         (Facts("use", CREATED), False, False, True),
         (Facts("use", CREATED, is_loaded_late=True), False, False, False),
         (Facts("use", Run(0, Match.NEWEST), mismatch="tensors"), True, False, True),
-        (Facts("use", FIRST), True, True, False),
+        (Facts("use", FIRST, optimizer="stepped"), True, True, False),
         (Facts("use", Run(1)), True, False, True),
         (Facts("use", FIRST, updates=1), False, True, False),
-        (Facts("use", NEWEST, optimizer="fresh"), False, True, False),
+        (Facts("use", NEWEST, optimizer="fresh"), True, True, True),
         (Facts("use", NEWEST, resume="never"), False, True, True),
         (Facts("use", ALIKE, optimizer="stepped"), True, False, False),
         (Facts("use", EARLIER, loaded=BARE), True, True, False),

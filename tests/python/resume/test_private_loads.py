@@ -468,14 +468,14 @@ def test_the_lock_of_a_name_ends_with_its_connection(daemon, client, name):
 
 @pytest.mark.parametrize("kind", EACH_KIND)
 @pytest.mark.parametrize("gives_optimizer", [True, False])
-def test_an_ema_that_is_constructed_again_says_that_it_continues(client, name, monkeypatch, kind, gives_optimizer):
+def test_an_ema_that_is_constructed_again_starts_anew(client, name, monkeypatch, kind, gives_optimizer):
     monkeypatch.undo()
     training = Training(kind, name=name, client=client, gives_optimizer=gives_optimizer).train(3)
     training.ema = training.make()
     is_new = kind == "EMAModel" and not gives_optimizer  # which starts from the parameters that it was given
-    with contextlib.nullcontext() if is_new else pytest.warns(emad.ResumeWarning, match="resume='never'"):
+    with contextlib.nullcontext() if is_new else pytest.warns(emad.ResumeWarning, match="resume='must'"):
         training.train(1).ema.flush()
-    assert client.show(name)["step"] == (1 if is_new else 4)
+    assert client.show(name)["step"] == 1
     with warnings.catch_warnings():
         warnings.simplefilter("error", emad.EmadWarning)
         state = training.saved()

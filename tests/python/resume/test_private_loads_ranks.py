@@ -113,6 +113,7 @@ evaluation.train().check(checkpoints[2]).ema.score(recall=2)
 evaluation.close()
 
 evaluation = Job(2, checkpoints[2], with_ema=False)
+evaluation.optimizer.load_state_dict(training.optimizer.state_dict())
 with warnings.catch_warnings():
     warnings.simplefilter("ignore", emad.ResumeWarning)  # this process has trained under the name
     if rank == 0 or layout != "replicas" or node_count == "2":

@@ -144,14 +144,14 @@ def test_a_resume_is_exact_and_silent(client, name, kind):
         assert job.reads == expected and not job.warnings, options
 
 
-@pytest.mark.parametrize("script", ["make count", "make read read", "make read train", "load_model make train"])
+@pytest.mark.parametrize("script", ["make read read", "load_model make train"])
 def test_a_guess_warns_once_with_both_ways_out(client, name, script):
     saved = Job("ModelEMA", name=name, client=client).run("make train save").saved
     job = Job("ModelEMA", 1, gives_optimizer=False, name=name, client=client).run(script, saved)
     (warning,) = job.warnings
     with pytest.raises(emad.ResumeWarning, match=WAYS_OUT):
         raise warning
-    assert job.reads[:1] in ([], [[5]])
+    assert job.reads[:1] in ([], [[0]])
     assert (
         not Job("ModelEMA", 1, gives_optimizer=False, name=name, client=client, resume="must")
         .run(script, saved)
@@ -177,9 +177,13 @@ def test_replaced_weights_that_the_ema_would_keep_are_warned_of(client, name, sc
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float64])
 def test_a_run_with_an_own_function_has_checksums_of_the_raw_weights(client, name, dtype):
     model = torch.nn.Conv2d(40, 50, 3).to(dtype, memory_format=torch.channels_last)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    options = {"avg_fn": own_function, "optimizer": optimizer, "name": name, "client": client}
     for count in (3, 6):
-        with emad.torch.AveragedModel(model, avg_fn=own_function, name=name, client=client) as averaged:
+        with emad.torch.AveragedModel(model, **options) as averaged:
+            optimizer.load_state_dict(optimizer.state_dict())
             for _ in range(3):
+                optimizer.step()
                 model.weight.data.normal_()
                 averaged.update_parameters(model)
             assert averaged.n_averaged == count
@@ -195,7 +199,7 @@ def test_a_removed_name_is_as_good_as_a_new_one(client, name, way):
     old.flush()
     if way == "refused first":
         with pytest.raises(emad.ManifestError):
-            emad.torch.ModelEMA(torch.nn.Linear(4, 3), name=name, client=client)
+            emad.torch.ModelEMA(torch.nn.Linear(4, 3), name=name, client=client, resume="must")
     client.remove(name)
     if way == "closed":
         old.close()

@@ -8,7 +8,7 @@ from ema_classes import KINDS, Training
 
 pytestmark = [
     pytest.mark.skipif(not hasattr(torch, "compile"), reason="PyTorch 1.13 does not say when a step has ended"),
-    pytest.mark.filterwarnings("error::emad.EmadWarning", "ignore:.*although no optimizer state was loaded"),
+    pytest.mark.filterwarnings("error::emad.EmadWarning", "ignore:.*no optimizer state was loaded"),
 ]
 
 
@@ -58,8 +58,10 @@ def test_steps_before_a_checkpoint_is_loaded_do_not_count(client, name, kind, gi
     for index, steps in enumerate((lambda _: None, before)):
         checkpoint = checkpoint_of(Training(kind, name=f"{name}/{index}", **options).train(5))
         training = resumed(kind, checkpoint, steps, loads_optimizer, name=f"{name}/{index}", **options)
-        with training.ema, client.view(f"{name}/{index}", min_step=8) as view:
-            found.append((view.step, training.shown()))
+        with training.ema:
+            training.ema.flush()
+            found.append((client.show(f"{name}/{index}")["step"], training.shown()))
+    assert found[0][0] == (8 if loads_optimizer else 3)
     assert found[0] == found[1]
 
 
@@ -91,8 +93,7 @@ def test_a_warm_up_from_zero_and_a_late_first_update_start_from_the_first_weight
 
 
 @pytest.mark.parametrize("before", [empty_step, trial_steps])
-@pytest.mark.parametrize("loads_optimizer", [True, False])
-def test_several_steps_before_the_first_update_resume_the_run(client, name, before, loads_optimizer):
+def test_several_steps_before_the_first_update_resume_the_run(client, name, before):
     """A script may update once in several steps. Only the weights that it has loaded identify the run."""
 
     def train(training, count):
@@ -107,10 +108,7 @@ def test_several_steps_before_the_first_update_resume_the_run(client, name, befo
     before(again)
     again.model.load_state_dict(checkpoint[0])
     again.steps = checkpoint[2]
-    if loads_optimizer:
-        again.optimizer.load_state_dict(checkpoint[1])
-    else:
-        whole.optimizer.param_groups[0]["momentum"] = again.optimizer.param_groups[0]["momentum"] = 0
+    again.optimizer.load_state_dict(checkpoint[1])
     with whole.ema, again.ema:
         assert (train(again, 2).shown(), again.ema.updates) == (train(whole, 2).shown(), 5)
 

@@ -136,6 +136,7 @@ def train(launch, node, report):
         state = {"model": net.state_dict(), **({"ema": ema.state_dict()} if launch.loads_ema else {})}
         dcp.load(state, checkpoint_id=f"step-{launch.first}")
         net.load_state_dict(state["model"])
+        optimizer.load_state_dict(optimizer.state_dict())
         if launch.loads_ema:
             ema.load_state_dict(state["ema"])
     dist.barrier()  # as the first backward pass is

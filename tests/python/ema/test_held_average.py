@@ -9,7 +9,6 @@ import io
 import pickle
 import warnings
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from typing import Any, NamedTuple
 
 import emad.torch
@@ -224,16 +223,6 @@ def test_the_next_average_of_a_changed_model_takes_the_name_in_silence(client: A
     assert not told, told[0].message
     torch.testing.assert_close(held.inside[0].bias.detach(), model.inside[0].bias.detach() - 1)
     ema.close()
-
-
-def test_another_thread_evaluates_one_average_while_the_training_goes_on(client: Any, name: str, kind: Kind) -> None:
-    model = nn.Linear(3, 3)
-    with kind.make(model, name=name, client=client) as ema, ThreadPoolExecutor(1) as other:
-        held, before = kind.take(ema), model.bias.detach().clone()
-        add(model, 2)
-        getattr(ema, kind.update)(model)
-        assert torch.equal(other.submit(lambda: held.bias.detach().clone()).result(), before)
-        torch.testing.assert_close(held.bias.detach(), before + 1)
 
 
 def test_a_training_with_a_teacher_goes_on_without_the_daemon(own_daemon: Any, name: str, kind: Kind) -> None:

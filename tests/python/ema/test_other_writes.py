@@ -132,7 +132,7 @@ def test_the_check_ends_if_every_step_has_a_swap(client, name, caplog, kind, wri
             if writes:
                 through_numpy(training.model[0].weight)
             swap(training)
-        with mock.patch.object(write_check, "_checksum_of") as checksum:
+        with mock.patch.object(write_check, "checksums") as checksum:
             swap(training.train(1))
             with copies_overlap(0 if writes else 2):
                 training.train(3)

@@ -154,7 +154,7 @@ class Job:
             self.step(number)
             with self._for_original():
                 self._use.update(self._ema, self._model)
-        self._has_dtypes = True
+        self._has_dtypes, self._is_model_new = True, False
 
     def step(self, _):
         self._optimizer.zero_grad()
@@ -203,9 +203,26 @@ class Job:
             self._start()
             self.load(number)
 
-    def edit(self, _):
+    def edit(self, number):
+        self._replace_lost_parameters(number)
         with torch.no_grad():
             self._use.parameters(self._ema)[0].mul_(0.5)
+
+    def edit_data(self, number):
+        """Changes one value, unseen by PyTorch's version counter."""
+        self._replace_lost_parameters(number)
+        tensors = self._use.tensors(self._ema)
+        tensors[number % len(tensors)].data.view(-1)[0] += 0.25
+
+    def keep(self, number):
+        tensor = self._use.parameters(self._ema)[0]
+        self._kept = (tensor, self._use.tensors(self._ema)[0], tensor.data)[number % 3]
+
+    def use_kept(self, number):
+        self._replace_lost_parameters(number)
+        if self._kept is not None and number % 2:
+            self._kept.detach()[0, 0] -= 0.5
+        return plain(self._kept)
 
     def clip(self, _):
         self._fence()
@@ -234,7 +251,7 @@ class Job:
         del self._model, self._optimizer
         gc.collect(0)
         seen = self.read(number)
-        self._model, self._optimizer = copies
+        (self._model, self._optimizer), self._is_model_new = copies, True
         return seen
 
     def weights(self):
@@ -248,7 +265,7 @@ class Job:
     def _start(self):
         torch.manual_seed(next(self._seeds))
         layers = torch.nn.Linear(4, 6), torch.nn.BatchNorm1d(6), torch.nn.Tanh(), torch.nn.Linear(6, 2)
-        self._model = torch.nn.Sequential(*layers)
+        self._model, self._kept, self._is_model_new = torch.nn.Sequential(*layers), None, False
         self._optimizer = torch.optim.SGD(self._model.parameters(), lr=0.1, momentum=0.9)
         # help(emad.torch) names this difference: without an optimizer, EMAModel takes the dtypes of its first step.
         self._has_dtypes = self._script.gives_optimizer or self._script.class_name != "EMAModel"
@@ -259,10 +276,16 @@ class Job:
         for part in parts if self._checkpoints else ():
             state = copy.deepcopy(self._checkpoints[-1 if number % 2 else number % len(self._checkpoints)][part])
             if part == 2:
+                self._kept = self._kept if self._use.attribute else None  # The originals replace their lists.
                 with self._for_original():
                     self._use.load(self._ema, state)
             else:
                 (self._model, self._optimizer)[part].load_state_dict(state)
+
+    def _replace_lost_parameters(self, number):
+        """torch_ema's class may refuse a write between the deletion of its model and the first update."""
+        if self._is_model_new and self._script.class_name == "ExponentialMovingAverage" and not self.count(0):
+            self.train(number)
 
     def _fence(self):
         """With non_blocking=True the guide asks for it before writes other than the optimizer's."""
@@ -358,7 +381,7 @@ class HeldJob(Job):
 HELD_ACTIONS = {"train": 4, "save": 4, "restart": 4, "wrap": 3, "move": 3, "cast": 2, "read": 2, "load": 1}
 ACTIONS = {
     "train": 8, "save": 5, "read": 3, "restart": 3, "load": 2, "load_part": 2, "swap": 2, "count": 2, "cast": 1.5,
-    "delete_model": 1, "edit": 1, "step": 0.5, "clip": 2,
+    "delete_model": 1, "edit": 1, "step": 0.5, "clip": 2, "edit_data": 2, "keep": 3, "use_kept": 4,
 }  # fmt: skip
 
 

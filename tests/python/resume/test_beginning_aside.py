@@ -26,9 +26,7 @@ def test_a_training_that_ends_before_its_first_update_leaves_the_run_as_it_is(cl
         assert same(average, view.state_dict())
 
 
-@pytest.mark.parametrize(
-    "options", [{}, {"loads_late": True}, {"gives": False, "loads_late": True}, PLAIN_SGD]
-)
+@pytest.mark.parametrize("options", [{}, {"loads_late": True}, {"gives": False, "loads_late": True}, PLAIN_SGD])
 @pytest.mark.parametrize("is_written", [False, True])
 def test_an_average_comes_back_to_a_training_that_was_once_started_without_its_checkpoint(
     client, name, caplog, options, is_written

@@ -10,10 +10,12 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Collection, Mapping
+from itertools import compress
 
 import torch
 
 from .._device.accelerator import has_streams, is_recording
+from .._models.samples import checksums
 from .._push import fences
 
 CHECKED_STEPS = 3
@@ -23,9 +25,6 @@ SWAPPED_STEPS = 10
 A step with a swap does not count as checked, so without this limit the check would never end in a script that swaps at
 every step.
 """
-
-_ROW_WORDS = 1021  # A prime, so that rows do not line up with the dimensions of a layer's weights.
-_INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 _log = logging.getLogger("emad")
 
@@ -38,18 +37,15 @@ class _Weights:
         self._tensors = {name: tensor.detach() for name, tensor in weights.items()}
         self._marks = list(map(_mark_of, self._tensors.values()))
         self.addresses = {address for address, _ in self._marks}
-        with torch.inference_mode(False):
-            self._checksums = torch.zeros(len(weights), dtype=torch.int64, device=device)
-        for index, tensor in enumerate(self._tensors.values()):
-            self._checksums[index].copy_(_checksum_of(tensor))
+        self._checksums = checksums(list(self._tensors.values()))
 
     def written(self) -> str | None:
         """Returns the name of a weight that was written to, or None. A write counts even if it changed no value."""
         for (name, tensor), mark in zip(self._tensors.items(), self._marks):
             if _mark_of(tensor) != mark:
                 return name
-        before = zip(self._tensors.items(), self._checksums.tolist())
-        return next((name for (name, tensor), checksum in before if int(_checksum_of(tensor)) != checksum), None)
+        are_changed = (checksums(list(self._tensors.values())) != self._checksums).tolist()
+        return next(compress(self._tensors, are_changed), None)
 
 
 class WriteCheck:
@@ -126,25 +122,3 @@ class WriteCheck:
 def _mark_of(tensor: torch.Tensor) -> tuple[int, int]:
     """Returns the tensor's address and its version counter, which in-place operations increment."""
     return tensor.data_ptr(), 0 if tensor.is_inference() else tensor._version
-
-
-def _checksum_of(tensor: torch.Tensor) -> torch.Tensor:
-    """Returns a checksum of the tensor: the sum of its bytes, reinterpreted as integers (int64 where possible).
-
-    The sum is allowed to wrap around, because summing in a wider dtype would need a copy. The integers of a contiguous
-    tensor are laid out in rows of _ROW_WORDS, and each column is multiplied by a different odd number, so that
-    reordering the values changes the checksum too.
-    """
-    tensor, size = tensor.detach(), tensor.element_size()
-    if not tensor.is_contiguous() or tensor.numel() <= 1:
-        return tensor.view(_INTEGERS[size]).sum(dtype=_INTEGERS[size])
-    is_aligned = (tensor.numel() * size) % 8 == 0 and (tensor.storage_offset() * size) % 8 == 0
-    words = tensor.view(-1).view(_INTEGERS[8 if is_aligned else size])
-    width = min(_ROW_WORDS, len(words))
-    rest = len(words) % width
-    columns = words[rest:].view(-1, width).sum(0, dtype=words.dtype).long()
-    columns[:rest] += words[:rest]
-    # Mix the high bits into the low bits. Otherwise a flipped top bit (a float's sign) would add 2**63 to the result in
-    # any column, and two such flips would cancel out when the sum wraps around.
-    columns ^= columns >> 32
-    return (columns * torch.arange(1, 2 * width, 2, device=words.device)).sum()

@@ -1,0 +1,66 @@
+"""Takes further profiles through a distributed checkpoint, for the classes whose state dict can have no further key.
+
+torch's and timm's classes reject unknown keys, and torch.distributed.checkpoint.load() fails for a key that an older
+checkpoint lacks. But it loads whatever is stored under a known key. So one small tensor of the state dict asks to be
+stored as a pickle, of a plain tensor with the profiles in an attribute. For all other uses it is that plain tensor.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Iterable, Mapping, MutableMapping
+from typing import Any
+
+import torch
+
+from .._models.loading import is_plain
+
+
+class _Carrier(torch.Tensor):
+    __torch_function__ = torch.nn.Parameter.__torch_function__  # type: ignore[assignment]  # Results are plain tensors.
+    extras: Mapping[str, Any]
+
+    def __create_write_items__(self, fqn: str, _object: Any) -> list[Any]:
+        from torch.distributed.checkpoint.metadata import MetadataIndex
+        from torch.distributed.checkpoint.planner import WriteItem, WriteItemType
+
+        return [WriteItem(MetadataIndex(fqn), WriteItemType.BYTE_IO)]
+
+    def __get_tensor_shard__(self, _index: Any) -> torch.Tensor:
+        plain = self.detach()
+        vars(plain)["emad"] = self.extras
+        return plain
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        return self.detach().__reduce_ex__(protocol)
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> _Carrier:
+        return _carrier_of(self.detach().clone(), copy.deepcopy(self.extras, memo))
+
+    def new_empty(self, *arguments: Any, **options: Any) -> Any:
+        """async_save() makes its copies with this method."""
+        return _carrier_of(self.detach().new_empty(*arguments, **options), self.extras)
+
+
+def _carrier_of(tensor: torch.Tensor, extras: Mapping[str, Any]) -> _Carrier:
+    made = tensor.as_subclass(_Carrier)
+    made.extras = extras
+    return made
+
+
+def put(layout: MutableMapping[str, Any], keys: Iterable[str], extras: Mapping[str, Any]) -> None:
+    """Makes the smallest of these entries carry `extras`, if those have further profiles."""
+    plain = [key for key in keys if is_plain(layout.get(key)) and not layout[key].requires_grad]
+    if extras["profiles"] and plain:
+        key = min(plain, key=lambda key: (layout[key].is_floating_point(), layout[key].numel()))
+        layout[key] = _carrier_of(layout[key], extras)
+
+
+def take(state: MutableMapping[str, Any], prefix: str = "") -> Mapping[str, Any] | None:
+    """Makes the entries under `prefix` plain tensors. Returns the extras that a checkpoint has loaded into them."""
+    found = None
+    for key, value in list(state.items()):
+        if key.startswith(prefix) and isinstance(value, torch.Tensor):
+            found = vars(value).get("emad", found)
+            state[key] = value.detach() if isinstance(value, _Carrier) else value
+    return found

@@ -1,0 +1,43 @@
+"""Handles models that change their own weights in a forward pass in eval mode, and note that in a flag."""
+
+from __future__ import annotations
+
+import torch
+
+from .._errors import ManifestError
+from .members import layers_in, parameters_in
+from .replaced import Watch
+from .swap import Swap
+
+
+def check_not_rescaling(model: torch.nn.Module, name: str) -> None:
+    """Refuses Hugging Face's RWKV, whose weights have another scale after each evaluation than in training."""
+    for layer in layers_in(model):
+        if "layers_are_rescaled" in vars(layer) and 0 < layer.config.rescale_every < len(layer.blocks):  # type: ignore[arg-type,operator,union-attr]
+            raise ManifestError(
+                f"'{name}' cannot be averaged, because {type(layer).__name__} rescales its own weights in eval mode. "
+                "Set model.config.rescale_every = 0 until training has ended"
+            )
+
+
+class Flags:
+    """Undoes the changes of a model's flags if the model has written to swapped weights, whose swap undoes that."""
+
+    def __init__(self, model: torch.nn.Module, swap: Swap) -> None:
+        """Call it once the swap has put its values into the model."""
+        entries = ((vars(layer), key, value) for layer in layers_in(model) for key, value in vars(layer).items())
+        self._flags = [one for one in entries if type(one[2]) is bool and one[1] not in _OF_PYTORCH]
+        plain = (one for one in parameters_in(model) if self._flags and type(one) is torch.nn.Parameter)
+        swapped = [one for one in plain if swap.raw_of(one) is not None]
+        self._watch = Watch(lambda: swapped)
+        self._watch.reset(values=all(one.is_cpu for one in swapped))
+
+    def restore(self) -> None:
+        """Call it before the swap restores the weights."""
+        changed = [(table, key, value) for table, key, value in self._flags if table.get(key) is not value]
+        if changed and self._watch.written(may_wait=True)[0]:
+            for table, key, value in changed:
+                table[key] = value
+
+
+_OF_PYTORCH = frozenset(vars(torch.nn.Module()))

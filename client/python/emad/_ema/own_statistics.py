@@ -1,0 +1,86 @@
+"""Averages the BatchNorm statistics of a DDP replica, which differ from those that rank 0 sends to the daemon.
+
+The replica's averaged module shows them, so that a script can reduce them over the ranks, as timm's does.
+"""
+
+from __future__ import annotations
+
+import ctypes
+from collections.abc import Callable
+
+import torch
+
+from .. import _library
+from .._models.members import layers_in
+from .._models.modules import canonical_name
+from .session import Session
+from .source import Read, Tensors
+
+
+class OwnStatistics:
+    def __init__(self, session: Session, is_wanted: bool) -> None:
+        self._session, module = session, session.source.module
+        layers = layers_in(module) if is_wanted and session.topology.follows and module is not None else ()
+        own = (one for one in layers if not isinstance(one, torch.nn.SyncBatchNorm))
+        found = {id(getattr(one, key, None)) for one in own for key in ("running_mean", "running_var")}
+        places = (place for place in session.source.places if place.is_buffer and id(place.raw()) in found)
+        self._places = {canonical_name(place.name): place for place in places}
+        self._values = {name: _widened(place.raw()) for name, place in self._places.items()}
+        self._rules: dict[str, str] = {}  # What the main profile does with each of them, such as "average" or "copy".
+        self._generation = session.record.generation  # Any other one has values that these do not continue.
+        self._has_started = False
+
+    def over(self, view: Tensors) -> Tensors:
+        """Returns the main profile's tensors with this rank's statistics."""
+        is_valid = self._rules and self._generation == self._session.record.generation
+        return {**view, **{name: self._values[name] for name in self._rules}} if is_valid else view
+
+    def start_from(self, values: Tensors) -> None:
+        """Takes the values that the script has loaded or written on this rank."""
+        for name in self._values.keys() & values.keys():
+            self._values[name] = _widened(values[name])
+        self._has_started, self._generation = True, self._session.record.generation
+
+    def before_update(self, held: Callable[[], Tensors | None]) -> None:
+        if self._places and self._generation != self._session.record.generation:
+            self._has_started = False
+            if (values := held()) is not None:
+                self.start_from(values)
+
+    def update(self, before: int, read: Read) -> None:
+        """Follows an update that has advanced the schedule from position `before`."""
+        if not self._places:
+            return
+        session, count = self._session, self._session.record.count
+        if not self._rules:
+            rows = (row for row in (session.show() or {}).get("tensors", ()) if row["name"] in self._places)
+            rules = ((row["name"], row["entries"].get(session.options.profile)) for row in rows)
+            self._rules = {name: rule for name, rule in rules if rule in ("average", "copy")}
+        if before and not self._has_started:  # The run was resumed, and has this update too by now.
+            read(self.start_from)
+            return
+        decay, one = 1.0, ctypes.c_double()
+        profile = _library.text(f"ema={session.record.specification.partition(';')[0]}", "schedule")
+        for update in range(before + 1, count.updates - count.uncounted + 1):
+            _library.check(_library.load().emad_profile_decay(profile, update, ctypes.byref(one)))
+            decay *= one.value
+        for rule, share in (("average", 1 - decay), ("copy", 1)):
+            if names := [name for name, own in self._rules.items() if own == rule]:
+                self._move(names, share)
+        self._has_started, self._generation = True, session.record.generation
+
+    @torch.inference_mode(False)
+    @torch.no_grad()
+    def _move(self, names: list[str], share: float) -> None:
+        targets = [self._places[name].raw() for name in names]
+        values = [self._values[name].to(target.device) for name, target in zip(names, targets)]
+        targets = [target.to(value.dtype) for target, value in zip(targets, values)]
+        self._values.update(zip(names, values))
+        # These take a few kernel launches for all tensors, and PyTorch's own EMA uses them too.
+        torch._foreach_mul_(values, 1 - share)  # noqa: SLF001
+        torch._foreach_add_(values, targets, alpha=share)  # noqa: SLF001
+
+
+@torch.inference_mode(False)
+def _widened(tensor: torch.Tensor) -> torch.Tensor:
+    return tensor.detach().to(torch.promote_types(tensor.dtype, torch.float32), copy=True)

@@ -39,10 +39,23 @@ def test_a_first_push_that_would_be_ignored_raises_and_its_advice_works(client, 
         assert trainer.push(4, weights(1), wait=True).outcome == "applied"
     with client.trainer(name, weights(0), profiles=HALF, start_step=start_step) as trainer:
         for push in (trainer.push, trainer.push_begin):
-            with pytest.raises(emad.ExistsError, match="{}={!r}".format(*next(iter(advice.items())))):
+            with pytest.raises(emad.ExistsError, match='{}="{}"'.format(*next(iter(advice.items())))):
                 push(4, weights(9))
     with client.trainer(name, weights(0), profiles=HALF, start_step=start_step, **advice) as trainer:
         assert trainer.push(4, weights(9), wait=True).outcome == outcome
+
+
+@pytest.mark.filterwarnings("ignore::emad.ResumeWarning")
+def test_a_seed_behind_the_run_raises_and_its_advice_works(client, name):
+    trained(client, name, 4)
+    with client.trainer(name, weights(0), profiles=HALF, start_step=2) as trainer:
+        with pytest.raises(emad.ExistsError, match='ignore step 3.*rewind="restore"'):
+            trainer.seed("ema", weights(8), updates=2, step=2)
+    with client.trainer(name, weights(0), profiles=HALF, start_step=2, rewind="restore") as trainer:
+        trainer.seed("ema", weights(8), updates=2, step=2)
+        assert trainer.push(3, weights(0), wait=True).outcome == "applied"
+    with client.view(name) as view:
+        assert (view.step, view["w"][0]) == (3, 4)
 
 
 def test_an_ignored_push_warns_once(client, name):

@@ -1,4 +1,4 @@
-"""NaN or infinity in a buffer does not stop the EMA of the other tensors."""
+"""NaN or infinity in a buffer, or in a head that has diverged alone, does not stop the EMA of the other tensors."""
 
 import copy
 import math
@@ -58,3 +58,34 @@ def test_a_mask_that_is_built_late_is_copied(client):
         model.statistic[1] = -math.inf
         averaged.update_parameters(model)
         assert torch.equal(averaged.module.statistic, model.statistic)
+
+
+class Probed(torch.nn.Linear):
+    def __init__(self):
+        super().__init__(3, 3)
+        self.probe = torch.nn.Parameter(torch.zeros(3))
+
+
+@pytest.mark.parametrize(("kind", "options"), CLASSES)
+def test_a_head_that_stays_nan_is_skipped_alone(client, kind, options):
+    spoiled, clean = (Training(kind, layers=Probed, client=client, **options).train(2) for _ in range(2))
+    with spoiled.ema, clean.ema:
+        before = spoiled.shown()
+        spoiled.model.probe.data[1] = math.nan
+        assert spoiled.train(9).shown() == before
+        torch.testing.assert_close(spoiled.train(150).shown(), clean.train(159).shown(), atol=1e-4, rtol=0)
+
+
+@pytest.mark.parametrize("case", ["the rest is frozen", "other tensors in turn", "refuse was asked for"])
+def test_other_lasting_nan_is_still_refused_whole(client, case):
+    model, guards = Probed(), "nonfinite=refuse" if case == "refuse was asked for" else None
+    with emad.torch.ModelEMA(model, schedule="constant:decay=0.5", guards=guards, client=client) as ema:
+        ema.update(model)
+        before = ema.state_dict()["ema"]
+        model.weight.data += 1
+        for step in range(30):
+            model.weight.data += case != "the rest is frozen"
+            model.probe.data[0] = math.nan
+            model.bias.data[0] = math.nan if case == "other tensors in turn" and step // 5 % 2 else 0
+            ema.update(model)
+        torch.testing.assert_close(ema.state_dict()["ema"], before)

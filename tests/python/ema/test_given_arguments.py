@@ -69,14 +69,10 @@ def test_a_path_may_be_a_model_s_name(client: Any, name: str) -> None:
         assert ema.name == f"{name}/run"
 
 
-def test_a_third_argument_without_its_name_gives_a_warning(client: Any, name: str) -> None:
-    with pytest.warns(
-        RuntimeWarning,
-        match=r"number of updates so far\. .* YOLOv5 and Ultralytics, write tau=7\. Otherwise write updates=7",
-    ) as told:
-        ema = ModelEMA(MODEL, 0.9, 7, name=name, client=client)
-    assert told[0].filename == __file__ and ema.updates == 7
-    ema.close()
+def test_a_third_argument_without_its_name_is_refused_unless_it_is_0(client: Any, name: str) -> None:
+    with pytest.raises(TypeError, match=r"YOLOv5 and Ultralytics, write tau=7\. .*YOLOv7, write updates=7"):
+        ModelEMA(MODEL, 0.9, 7, name=name, client=client)
+    ModelEMA(MODEL, 0.9, 0, name=name, client=client).close()
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         ModelEMA(MODEL, 0.9, updates=7, tau=5, name=f"{name}/named", client=client).close()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import dataclasses
 import functools
 import itertools
@@ -244,23 +245,61 @@ def test_one_process_resumes_in_the_form_of_its_checkpoint(
 
 
 @pytest.mark.parametrize("options", [{}, {"resume": "adapt"}, {"profiles": SLOW}, {"resume": "never"}], ids=str)
-def test_a_stored_run_keeps_its_form_and_a_new_one_its_constants(client: emad.Client, name: str, options: Any) -> None:
+@pytest.mark.parametrize("tau", [{}, {"tau": 5}], ids=str)
+def test_a_stored_run_keeps_its_form_and_a_new_one_its_constants(
+    client: emad.Client, name: str, options: Any, tau: Any
+) -> None:
     model = torch.nn.Linear(16, 16)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
     for kind, given in ((emad.torch.ModelEMA, {}), (CallbackEMA, options)):
-        with kind(model, decay=0.98, tau=5, name=name, client=client, **given) as ema:
+        with kind(model, decay=0.98, name=name, client=client, optimizer=optimizer, **tau, **given) as ema:
+            optimizer.load_state_dict(optimizer.state_dict())
+            optimizer.step()
             for _ in range(20):
                 torch.nn.init.normal_(model.bias)
                 ema.update(model)
             state, is_new = ema.state_dict(), given.get("resume") == "never"
         assert ("form=fused" in client.show(name)["profiles"][0]["schedule"]) == is_new
-        assert torch.equal(state["ema"]["weight"], model.weight) == is_new
+        assert client.show(name)["profiles"][0]["schedule"].startswith("torch-ema" if is_new and not tau else "yolo")
+        assert torch.equal(state["ema"]["weight"], model.weight) or not is_new
+
+
+def test_without_tau_a_callback_has_the_warm_up_of_torch_ema_for_all_tensors(client: emad.Client) -> None:
+    model = torch.nn.BatchNorm1d(4)
+    expected = copy.deepcopy(model.state_dict())
+    with CallbackEMA(model, decay=0.7, client=client) as ema:
+        for count in range(1, 31):
+            torch.nn.init.normal_(model.bias)
+            model(torch.randn(8, 4))
+            ema.update(model)
+            share = 1 - min(0.7, (1 + count) / (10 + count))
+            for key, value in model.state_dict().items():
+                expected[key] = expected[key].lerp(value, share) if value.is_floating_point() else value
+        torch.testing.assert_close(dict(ema.state_dict()["ema"]), dict(expected))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_old", [False, True])
+@pytest.mark.parametrize("train", [with_lightning, with_trainer])
+def test_a_checkpoint_keeps_its_default_warm_up(
+    client: emad.Client, name: str, tmp_path: Path, train: Any, is_old: bool
+) -> None:
+    options = {"client": client, "decay": 0.9}
+    checkpoint = train(tmp_path / "whole", torch.float32, None, name=name, **options, **{"tau": 2000} if is_old else {})
+    expected = outcome(client, name)
+    for index, its_name in enumerate((name, f"{name}-new")):
+        train(tmp_path / str(index), torch.float32, checkpoint, name=its_name, **options)
+        assert outcome(client, its_name) == expected
 
 
 @pytest.mark.parametrize("resume", [None, "auto", "must", "never"])
 def test_model_ema_continues_the_run_of_a_callback(client: emad.Client, name: str, resume: Any) -> None:
     model, is_new = torch.nn.Linear(4, 4), resume == "never"
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
     for kind, given in ((CallbackEMA, None), (emad.torch.ModelEMA, resume)):
-        with kind(model, decay=0.98, tau=5, name=name, client=client, resume=given) as ema:
+        with kind(model, decay=0.98, tau=5, name=name, client=client, resume=given, optimizer=optimizer) as ema:
+            optimizer.load_state_dict(optimizer.state_dict())
+            optimizer.step()
             for _ in range(5):
                 torch.nn.init.normal_(model.bias)
                 ema.update(model)

@@ -2,6 +2,7 @@
 
 import copy
 
+import emad
 import pytest
 import torch
 from ema_classes import KINDS, Training, plain
@@ -13,7 +14,7 @@ pytestmark = pytest.mark.filterwarnings(
 CASTS = {
     "bfloat16": (torch.float32, {"dtype": torch.bfloat16}),
     "float64": (torch.float32, {"dtype": torch.float64}),
-    "float32": (torch.bfloat16, {"dtype": torch.float32}),
+    "float16": (torch.bfloat16, {"dtype": torch.float16}),
     "channels_last": (torch.float32, {"memory_format": torch.channels_last}),
 }
 
@@ -41,6 +42,14 @@ class Job(Training):
         for number, weight in enumerate(self.model.parameters()):
             values = torch.randn(weight.shape, generator=torch.Generator().manual_seed(10 * self.steps + number))
             weight.data.copy_(values.bfloat16())
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_cast_to_more_precision_than_the_ema_receives_raises_at_the_start(client, kind):
+    with (job := Job(kind, "float16", client=client)).ema:
+        job.model.float()
+        with pytest.raises(emad.ManifestError, match="before you create"):
+            job.train(1)
 
 
 def cases():

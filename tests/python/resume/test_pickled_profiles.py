@@ -43,7 +43,8 @@ def resumed(kind, first, path, has_parent=False, **options):
 
 
 @pytest.mark.parametrize(
-    ("kind", "way"), [(kind, "save") for kind in KINDS] + [(kind, way) for kind in MODULES for way in ("async", "parent")]
+    ("kind", "way"),
+    [(kind, "save") for kind in KINDS] + [(kind, way) for kind in MODULES for way in ("async", "parent")],
 )
 def test_a_job_without_its_stored_run_resumes_every_profile(client, name, tmp_path, kind, way):
     first = Training(kind, name=name, client=client, **OPTIONS).train(6)
@@ -75,6 +76,6 @@ def test_other_readers_get_the_plain_tensors(client, tmp_path, kind):
         dcp.save(state, checkpoint_id=tmp_path / "distributed")
         torch.save(state, tmp_path / "file.pt")
         for source in ("distributed", "file.pt"):
-            emad.merge([tmp_path / source] * 1, output=tmp_path / f"{source}.safetensors")
+            emad.merge([tmp_path / source], tmp_path / f"{source}.safetensors")
         one, other = (emad.migrate.load(tmp_path / f"{source}.safetensors") for source in ("distributed", "file.pt"))
         assert plain(dict(one.tensors)) == plain(dict(other.tensors))

@@ -6,7 +6,6 @@ The replica's averaged module shows them, so that a script can reduce them over 
 from __future__ import annotations
 
 import ctypes
-from collections.abc import Callable
 
 import torch
 
@@ -27,25 +26,18 @@ class OwnStatistics:
         self._places = {canonical_name(place.name): place for place in places}
         self._values = {name: _widened(place.raw()) for name, place in self._places.items()}
         self._rules: dict[str, str] = {}  # What the main profile does with each of them, such as "average" or "copy".
-        self._generation = session.record.generation  # Any other one has values that these do not continue.
         self._has_started = False
 
     def over(self, view: Tensors) -> Tensors:
         """Returns the main profile's tensors with this rank's statistics."""
-        is_valid = self._rules and self._generation == self._session.record.generation
-        return {**view, **{name: self._values[name] for name in self._rules}} if is_valid else view
+        return {**view, **{name: self._values[name] for name in self._rules}} if self._rules else view
 
     def start_from(self, values: Tensors) -> None:
         """Takes the values that the script has loaded or written on this rank."""
-        for name in self._values.keys() & values.keys():
-            self._values[name] = _widened(values[name])
-        self._has_started, self._generation = True, self._session.record.generation
-
-    def before_update(self, held: Callable[[], Tensors | None]) -> None:
-        if self._places and self._generation != self._session.record.generation:
-            self._has_started = False
-            if (values := held()) is not None:
-                self.start_from(values)
+        for name, value in values.items() if self._places else ():
+            if canonical_name(name) in self._places:
+                self._values[canonical_name(name)] = _widened(value)
+        self._has_started = True
 
     def update(self, before: int, read: Read) -> None:
         """Follows an update that has advanced the schedule from position `before`."""
@@ -67,7 +59,7 @@ class OwnStatistics:
         for rule, share in (("average", 1 - decay), ("copy", 1)):
             if names := [name for name, own in self._rules.items() if own == rule]:
                 self._move(names, share)
-        self._has_started, self._generation = True, session.record.generation
+        self._has_started = True
 
     @torch.inference_mode(False)
     @torch.no_grad()

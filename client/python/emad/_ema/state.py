@@ -116,6 +116,8 @@ class State:
     """If False, tensors that the state lacks take the model's values."""
     placement: str = ""
     """For a Megatron model, where this rank's tensors are in the whole model, encoded by _ranks/parallelism.py."""
+    is_rescued: bool = False
+    """Whether the daemon was gone, so that the values and the count may be older than the job's. See rescue.py."""
 
 
 @dataclass(frozen=True)

@@ -75,7 +75,8 @@ TABLE = {
     "similar weights with far more optimizer steps keep the count of the run":
         (Facts("use", ALIKE, optimizer="stepped", optimizer_steps=80), Action.CONTINUE, Reason.UNKNOWN_WEIGHTS, 8, 0),
     "similar weights before the oldest version start a new run":
-        (Facts("use", ALIKE, optimizer="stepped", optimizer_steps=3), Action.START_NEW, Reason.NO_EARLIER_VERSION, 0, 0),
+        (Facts("use", ALIKE, optimizer="stepped", optimizer_steps=3),
+         Action.START_NEW, Reason.NO_EARLIER_VERSION, 0, 0),
     "similar weights between two versions roll back to the earlier one":
         (Facts("use", ALIKE, optimizer="stepped", optimizer_steps=7), Action.ROLL_BACK, Reason.UNKNOWN_WEIGHTS, 7, 4),
     "weights of an archived run restore it":

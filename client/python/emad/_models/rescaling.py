@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import torch
 
 from .._errors import ManifestError
@@ -12,8 +14,9 @@ from .swap import Swap
 
 def check_not_rescaling(model: torch.nn.Module, name: str) -> None:
     """Refuses Hugging Face's RWKV, whose weights have another scale after each evaluation than in training."""
+    layer: Any
     for layer in layers_in(model):
-        if "layers_are_rescaled" in vars(layer) and 0 < layer.config.rescale_every < len(layer.blocks):  # type: ignore[arg-type,operator,union-attr]
+        if "layers_are_rescaled" in vars(layer) and 0 < layer.config.rescale_every < len(layer.blocks):
             raise ManifestError(
                 f"'{name}' cannot be averaged, because {type(layer).__name__} rescales its own weights in eval mode. "
                 "Set model.config.rescale_every = 0 until training has ended"

@@ -90,6 +90,8 @@ static int part_fill(struct part *part, const struct safetensors *contents)
 		code = value_copy(contents, "emad.schedule", &part->schedule);
 	if (code == 0)
 		code = value_copy(contents, "emad.updates", &part->updates);
+	part->is_merged = part->schedule && strncmp(part->schedule, "merge:", strlen("merge:")) == 0 &&
+			  safetensors_metadata_number(contents, "emad.sources") > 1;
 	part->has_step = step && number_parse(step, &part->step);
 	return code ? code : posthoc_history_break(safetensors_metadata_get(contents, "emad.history"), &part->break_step);
 }

@@ -5,6 +5,7 @@
 
 #include <stdbool.h>
 #include <stdint.h>
+#include <time.h>
 
 #include "client/join/joined_files.h"
 #include "proto/wire/status.h"
@@ -23,14 +24,14 @@ struct part {
 	double exponent; /* of its average, once it is known */
 	double weight;
 	uint32_t given; /* its place among those that were named, for merging */
-	uint64_t checksum; /* of samples of its tensors, for merging; 0: none were taken */
+	bool is_merged; /* it is the mean of several checkpoints */
+	struct timespec modified; /* for merging */
 };
 
 struct parts {
 	uint32_t count, capacity;
 	struct part *items; /* owned */
 	struct warnings warnings; /* about how they were chosen */
-	bool has_spectral_norm;   /* a merge has warned about it */
 };
 
 /* Adds a safetensors file. STATUS_ECORRUPT, STATUS_ELIMIT, -ENOMEM, -errno. reason is needed here and below. */

@@ -11,9 +11,10 @@
 #include "client/files/file_layout.h"
 #include "client/files/input_file.h"
 #include "client/files/output_file.h"
+#include "client/files/output_name.h"
 #include "client/sums/blend_metadata.h"
-#include "proto/tensor/convert.h"
-#include "proto/tensor/nonfinite.h"
+#include "client/sums/mean.h"
+#include "client/sums/merge_rules.h"
 #include "proto/util/sentence.h"
 
 #include <assert.h>
@@ -25,7 +26,6 @@
 enum {
 	CHUNK_ELEMENTS = 512 * 1024, /* 4 MiB of doubles */
 	CHUNK_BYTES = CHUNK_ELEMENTS * 8,
-	WIDE_ELEMENTS = 2048, /* so few that the doubles stay in the first cache between reading and adding */
 };
 
 static const uint64_t ABSENT = UINT64_MAX; /* the offset of a tensor in a shard that does not have it */
@@ -36,6 +36,7 @@ struct input {
 	struct joined_files *joined; /* owned; instead of source, for a snapshot of several nodes */
 	uint64_t data_offset;
 	uint64_t *offsets; /* owned; where each entry of the newest file begins in this one, after data_offset; NULL: as in the newest */
+	enum dtype *dtypes; /* owned; of each entry of the newest file in this one; NULL: as in the newest */
 };
 
 struct blender {
@@ -44,18 +45,28 @@ struct blender {
 	struct input *inputs;         /* owned; of blend->input_count */
 	struct safetensors *contents; /* owned; of the newest input */
 	struct file_layout *layout;   /* owned */
-	bool *is_copied;              /* owned; for each entry, whether it is copied from the newest input */
+	enum emad_merge_rule *rules;  /* owned; for each entry */
+	struct mean_term *terms;      /* owned; for each input */
 	double *sums;                 /* owned; CHUNK_ELEMENTS */
 	uint8_t *raw, *result;        /* owned; CHUNK_BYTES */
 	uint64_t done_bytes, total_bytes;
 };
 
-/* The tensors first to end-1 of the layout: in every input they lie one behind the other, and all are added up, or all copied. */
+/* The tensors first to end-1 of the layout: in every input they lie one behind the other, with one dtype and one rule. */
 struct run {
 	uint32_t first, end;
 	uint64_t elements;
 	enum dtype from, to;
-	bool is_copied;
+	enum emad_merge_rule rule;
+};
+
+/* A part of a run that fits into the buffers. */
+struct chunk {
+	struct blender *blender;
+	const struct run *run;
+	uint64_t begin;
+	size_t count;
+	struct reason *reason;
 };
 
 /* ---- what the inputs hold ------------------------------------------------------------------------------------- */
@@ -73,6 +84,13 @@ static uint64_t entry_offset(const struct blender *blender, uint32_t input, uint
 	return offsets ? offsets[entry] : blender->contents->entries[entry].offset - blender->contents->data_offset;
 }
 
+static enum dtype entry_dtype(const struct blender *blender, uint32_t input, uint32_t entry)
+{
+	const enum dtype *dtypes = blender->inputs[input].dtypes;
+
+	return dtypes ? dtypes[entry] : blender->contents->entries[entry].dtype;
+}
+
 /* Whether an input takes part in the sum of an entry. */
 static bool is_added(const struct blender *blender, uint32_t input, uint32_t entry)
 {
@@ -87,7 +105,8 @@ int blend_tensor_check(const char *path, const struct safetensors_entry *wanted,
 		return reason_set(reason, STATUS_EMANIFEST,
 		                  "%s has no tensor '%.*s': only files with the same tensors can be averaged", path,
 		                  sentence_name_bytes(wanted->name), wanted->name);
-	if (found->dtype == wanted->dtype && found->foreign == wanted->foreign && found->dimension_count == wanted->dimension_count &&
+	if (merge_rules_dtypes_fit(safetensors_dtype_name(found), safetensors_dtype_name(wanted)) &&
+	    found->dimension_count == wanted->dimension_count &&
 	    memcmp(found->extents, wanted->extents, wanted->dimension_count * sizeof(*wanted->extents)) == 0)
 		return 0;
 	return reason_set(reason, STATUS_EMANIFEST,
@@ -98,14 +117,15 @@ int blend_tensor_check(const char *path, const struct safetensors_entry *wanted,
 	                  sentence_shape(wanted->extents, wanted->dimension_count).text);
 }
 
-/* Checks that an input has the tensors of the newest input. Keeps where they lie, if that is elsewhere. */
+/* Checks that an input has the tensors of the newest input. Keeps their places and dtypes, if those differ. */
 static int input_compare(struct blender *blender, uint32_t index, const struct safetensors *contents,
                          struct reason *reason)
 {
 	const struct safetensors *wanted = blender->contents;
 	uint64_t *offsets = calloc((size_t)wanted->entry_count + 1, sizeof(*offsets));
-	bool is_elsewhere = false;
-	int code = offsets ? 0 : -ENOMEM;
+	enum dtype *dtypes = calloc((size_t)wanted->entry_count + 1, sizeof(*dtypes));
+	bool differs = false;
+	int code = offsets && dtypes ? 0 : -ENOMEM;
 
 	for (uint32_t i = 0; i < wanted->entry_count && code == 0; i++) {
 		const struct safetensors_entry *entry = &wanted->entries[i];
@@ -115,7 +135,8 @@ static int input_compare(struct blender *blender, uint32_t index, const struct s
 			code = blend_tensor_check(blender->blend->inputs[index].path, entry, found, reason);
 		if (code == 0) {
 			offsets[i] = found ? found->offset - contents->data_offset : ABSENT;
-			is_elsewhere |= offsets[i] != entry->offset - wanted->data_offset;
+			dtypes[i] = found ? found->dtype : entry->dtype;
+			differs |= offsets[i] != entry->offset - wanted->data_offset || dtypes[i] != entry->dtype;
 		}
 	}
 	for (uint32_t i = 0; i < contents->entry_count && code == 0 && contents->entry_count > wanted->entry_count; i++) {
@@ -128,11 +149,13 @@ static int input_compare(struct blender *blender, uint32_t index, const struct s
 			                  input_file_name(blender->blend->inputs[index].path), sentence_name_bytes(name),
 			                  name);
 	}
-	if (code || !is_elsewhere) {
+	if (code || !differs) {
 		free(offsets);
+		free(dtypes);
 		return code;
 	}
 	blender->inputs[index].offsets = offsets;
+	blender->inputs[index].dtypes = dtypes;
 	return 0;
 }
 
@@ -229,32 +252,37 @@ static int twins_compare(struct blender *blender, uint32_t entry, bool *ret_is_s
 
 static int entries_sort_out(struct blender *blender, struct reason *reason)
 {
+	const struct blend *blend = blender->blend;
 	int code = 0;
 
+	if (blend->is_merge)
+		return merge_rules_inspect(blend->inputs[blend->newest].path, blender->contents, blender->rules, NULL, reason);
 	for (uint32_t i = 0; i < blender->contents->entry_count && code == 0; i++) {
-		const struct safetensors_entry *entry = &blender->contents->entries[i];
+		const enum dtype dtype = blender->contents->entries[i].dtype;
+		bool is_copied = !dtype_is_float(dtype);
 
-		blender->is_copied[i] = !dtype_is_float(entry->dtype);
-		if (blender->is_copied[i])
-			continue;
-		if (blender->blend->twin != UINT32_MAX)
-			code = twins_compare(blender, i, &blender->is_copied[i], reason);
+		if (!is_copied && blend->twin != UINT32_MAX && entry_dtype(blender, blend->twin, i) == dtype)
+			code = twins_compare(blender, i, &is_copied, reason);
+		blender->rules[i] = is_copied ? EMAD_MERGE_NEWEST : EMAD_MERGE_MEAN;
 	}
 	return code;
 }
 
 /* ---- runs ----------------------------------------------------------------------------------------------------- */
 
-/* Whether tensor `next` of the layout begins where the one before it ends, in every input that has either. */
+/* Whether tensor `next` of the layout begins where the one before it ends and has its dtype, in every input that has either. */
 static bool is_behind(const struct blender *blender, uint32_t next)
 {
 	const uint32_t a = blender->layout->tensors[next - 1].index, b = blender->layout->tensors[next].index;
-	const uint64_t bytes = blender->contents->entries[a].bytes;
+	const struct safetensors_entry *before = &blender->contents->entries[a];
+	const uint64_t elements = before->bytes / dtype_bytes(before->dtype);
 
 	for (uint32_t i = 0; i < blender->blend->input_count; i++) {
 		const uint64_t offset = entry_offset(blender, i, a);
+		const enum dtype dtype = entry_dtype(blender, i, a);
 
-		if (entry_offset(blender, i, b) != (offset == ABSENT ? ABSENT : offset + bytes))
+		if (entry_dtype(blender, i, b) != dtype ||
+		    entry_offset(blender, i, b) != (offset == ABSENT ? ABSENT : offset + elements * dtype_bytes(dtype)))
 			return false;
 	}
 	return true;
@@ -266,22 +294,26 @@ static struct run run_from(const struct blender *blender, uint32_t first)
 	const struct safetensors_entry *entry = entry_of(blender, first);
 	struct run run = {
 		.first = first, .from = entry->dtype, .to = tensors[first].dtype,
-		.is_copied = blender->is_copied[tensors[first].index],
+		.rule = blender->rules[tensors[first].index],
 	};
 	uint32_t i = first;
 
 	do {
 		run.elements += entry_of(blender, i)->bytes / dtype_bytes(run.from);
 		i++;
-	} while (i < blender->layout->tensor_count && entry_of(blender, i)->dtype == run.from &&
-	         blender->is_copied[tensors[i].index] == run.is_copied && is_behind(blender, i));
+	} while (i < blender->layout->tensor_count && tensors[i].dtype == run.to &&
+	         blender->rules[tensors[i].index] == run.rule && is_behind(blender, i));
 	run.end = i;
 	return run;
 }
 
-/* The name of the tensor that has an element of a run, for error sentences. */
-static const char *run_name(const struct blender *blender, const struct run *run, uint64_t element)
+/* The name of the tensor that has an element of a chunk, for error sentences. */
+static const char *chunk_name(void *context, size_t index)
 {
+	const struct chunk *chunk = context;
+	const struct blender *blender = chunk->blender;
+	const struct run *run = chunk->run;
+	uint64_t element = chunk->begin + index;
 	uint32_t i = run->first;
 
 	for (; i + 1 < run->end; i++) {
@@ -305,151 +337,63 @@ static int progress_tell(const struct blender *blender, struct reason *reason)
 	return 0;
 }
 
-static int chunk_read(struct blender *blender, uint32_t input, const struct run *run, uint64_t begin, size_t count,
-                      struct reason *reason)
+/* The emad_merge_reader of a chunk. */
+static int chunk_read(void *context, size_t term, const void **ret_values)
 {
-	const uint64_t element_bytes = dtype_bytes(run->from);
-	const uint32_t entry = blender->layout->tensors[run->first].index;
+	const struct chunk *chunk = context;
+	struct blender *blender = chunk->blender;
+	const uint32_t input = (uint32_t)term, entry = blender->layout->tensors[chunk->run->first].index;
+	const uint64_t element_bytes = dtype_bytes(blender->terms[input].dtype);
+	const uint64_t begin = chunk->begin * element_bytes, bytes = chunk->count * element_bytes;
 	const uint64_t first = blender->inputs[input].data_offset + entry_offset(blender, input, entry);
-	int code = entry_read(blender, input, entry, begin * element_bytes, blender->raw, count * element_bytes, reason);
+	const int code = entry_read(blender, input, entry, begin, blender->raw, bytes, chunk->reason);
 
 	if (code)
 		return code;
 	if (blender->inputs[input].is_open)
-		input_file_prefetch(&blender->inputs[input].source, first + (begin + count) * element_bytes, count * element_bytes);
-	blender->done_bytes += count * element_bytes;
-	return progress_tell(blender, reason);
-}
-
-/* The compiler makes vectors only of a constant count, and of arrays that cannot overlap. */
-static void wide_add(double *restrict sums, double weight, const double *restrict wide)
-{
-	for (size_t i = 0; i < WIDE_ELEMENTS; i++)
-		sums[i] += weight * wide[i];
-}
-
-/* sums += weight * the chunk that was read last. */
-static void chunk_add(struct blender *blender, enum dtype dtype, double weight, size_t count)
-{
-	double wide[WIDE_ELEMENTS] = {0};
-
-	for (size_t done = 0; done < count; done += WIDE_ELEMENTS) {
-		const size_t piece = count - done < WIDE_ELEMENTS ? count - done : WIDE_ELEMENTS;
-
-		convert_elements(dtype, blender->raw + done * dtype_bytes(dtype), DTYPE_F64, wide, piece);
-		wide_add(blender->sums + done, weight, wide); /* nobody reads the sums beyond the piece */
-	}
-}
-
-/* Finds why a sum is not finite: a file with such a value, or a dtype that is too narrow. */
-static int chunk_blame(struct blender *blender, const struct run *run, uint64_t begin, size_t count,
-                       struct reason *reason)
-{
-	const struct blend *blend = blender->blend;
-	const char *name;
-	uint64_t at;
-
-	for (uint32_t i = 0; i < blend->input_count; i++) {
-		int code;
-
-		if (!is_added(blender, i, blender->layout->tensors[run->first].index))
-			continue;
-		code = entry_read(blender, i, blender->layout->tensors[run->first].index, begin * dtype_bytes(run->from),
-		                  blender->raw, count * dtype_bytes(run->from), reason);
-		if (code)
-			return code;
-		at = nonfinite_find(run->from, blender->raw, count);
-		if (at == count)
-			continue;
-		name = run_name(blender, run, begin + at);
-		return reason_set(reason, STATUS_ECORRUPT,
-		                  "%s: tensor '%.*s' holds NaN or infinity, so it cannot be averaged: omit "
-		                  "that checkpoint",
-		                  input_file_name(blend->inputs[i].path), sentence_name_bytes(name), name);
-	}
-	at = nonfinite_find(run->to, blender->result, count);
-	name = run_name(blender, run, begin + (at < count ? at : 0));
-	return reason_set(reason, STATUS_ELIMIT,
-			  "an averaged value in tensor '%.*s' is too large for %s: choose a wider dtype",
-	                  sentence_name_bytes(name), name, dtype_name(run->to));
-}
-
-/* Whether the sums are infinite just where all of several inputs are, as in an attention mask. */
-static int chunk_is_mask(struct blender *blender, const struct run *run, uint64_t begin, size_t count, bool *ret_is_mask,
-                         struct reason *reason)
-{
-	const uint32_t entry = blender->layout->tensors[run->first].index;
-	const uint64_t element_bytes = dtype_bytes(run->from);
-	struct nonfinite sums = {0};
-	bool is_mask;
-
-	nonfinite_add(&sums, run->to, blender->result, count);
-	is_mask = sums.nan_count == 0 && blender->blend->input_count > 1;
-	for (uint32_t i = 0; i < blender->blend->input_count && is_mask; i++) {
-		int code;
-
-		if (!is_added(blender, i, entry))
-			continue;
-		code = entry_read(blender, i, entry, begin * element_bytes, blender->raw, count * element_bytes, reason);
-		if (code)
-			return code;
-		is_mask = nonfinite_count(run->from, blender->raw, count) == sums.infinite_count;
-	}
-	*ret_is_mask = is_mask;
+		input_file_prefetch(&blender->inputs[input].source, first + begin + bytes, bytes);
+	*ret_values = blender->raw;
 	return 0;
 }
 
-static int chunk_sum(struct blender *blender, const struct run *run, uint64_t begin, size_t count,
-                     struct reason *reason)
+/* How many inputs are read for an entry. */
+static uint32_t read_count(const struct blender *blender, uint32_t entry)
 {
-	const struct blend *blend = blender->blend;
-	bool is_mask = false;
-	int code;
+	uint32_t count = 0;
 
-	memset(blender->sums, 0, (count + WIDE_ELEMENTS - 1) / WIDE_ELEMENTS * WIDE_ELEMENTS * sizeof(*blender->sums));
-	for (uint32_t i = 0; i < blend->input_count; i++) {
-		if (!is_added(blender, i, blender->layout->tensors[run->first].index))
-			continue;
-		code = chunk_read(blender, i, run, begin, count, reason);
-		if (code)
-			return code;
-		chunk_add(blender, run->from, blend->inputs[i].weight, count);
-	}
-	/* F8_E4M3 clips values that are too large instead of making them infinite. That counts as well. */
-	if (convert_elements(DTYPE_F64, blender->sums, run->to, blender->result, count) > 0)
-		return chunk_blame(blender, run, begin, count, reason);
-	if (nonfinite_count(run->to, blender->result, count) == 0)
-		return 0;
-	code = chunk_is_mask(blender, run, begin, count, &is_mask, reason);
-	return code || is_mask ? code : chunk_blame(blender, run, begin, count, reason);
-}
-
-static int chunk_copy(struct blender *blender, const struct run *run, uint64_t begin, size_t count,
-                      struct reason *reason)
-{
-	int code = chunk_read(blender, blender->blend->newest, run, begin, count, reason);
-
-	if (code)
-		return code;
-	convert_elements(run->from, blender->raw, run->to, blender->result, count);
-	return 0;
+	for (uint32_t input = 0; input < blender->blend->input_count; input++)
+		count += is_added(blender, input, entry);
+	return blender->rules[entry] == EMAD_MERGE_MEAN ? count : 1;
 }
 
 static int run_write(struct blender *blender, const struct output_file *target, const struct run *run,
                      struct reason *reason)
 {
-	for (uint64_t begin = 0; begin < run->elements; begin += CHUNK_ELEMENTS) {
-		const uint64_t left = run->elements - begin;
-		const size_t count = left < CHUNK_ELEMENTS ? (size_t)left : CHUNK_ELEMENTS;
+	const struct blend *blend = blender->blend;
+	const uint32_t entry = blender->layout->tensors[run->first].index;
+	struct chunk chunk = {.blender = blender, .run = run, .reason = reason};
+	struct mean mean = {
+		.rule = run->rule, .terms = blender->terms, .term_count = blend->input_count, .newest = blend->newest,
+		.dtype = run->to, .read = chunk_read, .name = chunk_name, .context = &chunk, .sums = blender->sums,
+	};
+
+	for (uint32_t i = 0; i < blend->input_count; i++)
+		blender->terms[i] = (struct mean_term){blend->inputs[i].path, entry_dtype(blender, i, entry),
+		                                       is_added(blender, i, entry) ? blend->inputs[i].weight : 0};
+	for (; chunk.begin < run->elements; chunk.begin += CHUNK_ELEMENTS) {
+		const uint64_t left = run->elements - chunk.begin;
 		int code;
 
-		code = run->is_copied ? chunk_copy(blender, run, begin, count, reason)
-		                      : chunk_sum(blender, run, begin, count, reason);
+		mean.element_count = chunk.count = left < CHUNK_ELEMENTS ? (size_t)left : CHUNK_ELEMENTS;
+		code = mean_compute(&mean, blender->result, reason);
+		blender->done_bytes += chunk.count * dtype_bytes(run->from) * read_count(blender, entry);
 		if (code == 0)
-			code = output_file_write(target, blender->result, count * dtype_bytes(run->to), reason);
+			code = progress_tell(blender, reason);
+		if (code == 0)
+			code = output_file_write(target, blender->result, chunk.count * dtype_bytes(run->to), reason);
 		if (code)
 			return code;
-		if (count == CHUNK_ELEMENTS)
+		if (chunk.count == CHUNK_ELEMENTS)
 			output_file_start_writeback(target);
 	}
 	return 0;
@@ -459,13 +403,8 @@ static int run_write(struct blender *blender, const struct output_file *target, 
 
 static void total_count(struct blender *blender)
 {
-	for (uint32_t i = 0; i < blender->contents->entry_count; i++) {
-		uint32_t read_count = 0;
-
-		for (uint32_t input = 0; input < blender->blend->input_count; input++)
-			read_count += is_added(blender, input, i);
-		blender->total_bytes += blender->contents->entries[i].bytes * (blender->is_copied[i] ? 1 : read_count);
-	}
+	for (uint32_t i = 0; i < blender->contents->entry_count; i++)
+		blender->total_bytes += blender->contents->entries[i].bytes * read_count(blender, i);
 }
 
 static int blender_prepare(struct blender *blender, struct reason *reason)
@@ -479,13 +418,14 @@ static int blender_prepare(struct blender *blender, struct reason *reason)
 	blender->sums = malloc(CHUNK_ELEMENTS * sizeof(*blender->sums));
 	blender->raw = malloc(CHUNK_BYTES);
 	blender->result = malloc(CHUNK_BYTES);
-	if (!blender->inputs || !blender->sums || !blender->raw || !blender->result)
+	blender->terms = calloc(blend->input_count, sizeof(*blender->terms));
+	if (!blender->inputs || !blender->terms || !blender->sums || !blender->raw || !blender->result)
 		return -ENOMEM;
 	code = inputs_open(blender, reason);
 	if (code)
 		return code;
-	blender->is_copied = calloc((size_t)blender->contents->entry_count + 1, sizeof(*blender->is_copied));
-	if (!blender->is_copied)
+	blender->rules = calloc((size_t)blender->contents->entry_count + 1, sizeof(*blender->rules));
+	if (!blender->rules)
 		return -ENOMEM;
 	code = entries_sort_out(blender, reason);
 	if (code == 0)
@@ -505,11 +445,13 @@ static void blender_finish(struct blender *blender)
 			input_file_close(&blender->inputs[i].source);
 		joined_files_close(blender->inputs[i].joined);
 		free(blender->inputs[i].offsets);
+		free(blender->inputs[i].dtypes);
 	}
 	free(blender->inputs);
 	safetensors_destroy(blender->contents);
 	file_layout_destroy(blender->layout);
-	free(blender->is_copied);
+	free(blender->rules);
+	free(blender->terms);
 	free(blender->sums);
 	free(blender->raw);
 	free(blender->result);
@@ -548,7 +490,9 @@ int blend_write(const struct blend *blend, const char *path, uint64_t *ret_file_
 
 	assert(blend->newest < blend->input_count);
 	assert(blend->dtype == DTYPE_COUNT || dtype_is_float(blend->dtype));
-	code = output_file_open(path, &target, reason);
+	code = output_name_check(path, reason);
+	if (code == 0)
+		code = output_file_open(path, &target, reason);
 	if (code)
 		return code;
 	code = blender_prepare(&blender, reason);

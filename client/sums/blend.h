@@ -30,6 +30,7 @@ struct blend {
 	uint32_t newest;       /* index of the input from which tensors are copied */
 	uint32_t twin;         /* index of the other input of the same step; UINT32_MAX: there is none */
 	enum dtype dtype;      /* of the floating-point tensors; DTYPE_COUNT: as in the inputs */
+	bool is_merge;         /* quantized weights must be equal in all inputs; see merge_rules.h */
 	bool are_shards;       /* each input adds to those tensors of the newest that it has, and may have others */
 	uint32_t open_count;   /* how many inputs stay open; the others are opened for each read; 0: BLEND_OPEN_COUNT */
 	const struct safetensors_metadata *metadata; /* see blend_metadata_create */
@@ -47,6 +48,6 @@ struct blend {
 typedef int blend_writer(const struct blend *blend, const char *path, uint64_t *ret_file_bytes, struct reason *reason);
 blend_writer blend_write;
 
-/* STATUS_EMANIFEST with a sentence, unless `path` has a tensor with the dtype and shape of `wanted`. found: NULL if it has none. */
+/* STATUS_EMANIFEST with a sentence, unless `path` has a tensor that can be added to `wanted`. found: NULL if it has none. */
 int blend_tensor_check(const char *path, const struct safetensors_entry *wanted, const struct safetensors_entry *found,
                        struct reason *reason);

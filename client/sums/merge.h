@@ -21,11 +21,11 @@ struct merge_output {
 int merge_parts(struct parts *parts, struct merge_output output, const struct emad_merge_options *options,
 		struct emad_sum **ret_sum, struct reason *reason);
 
-/* As blend_write, and refuses quantized weights that differ between the inputs: STATUS_EMANIFEST. */
+/* As blend_write, by the rules of a merge. */
 blend_writer merge_write;
 
-/* Whether the paths differ only in numbers, so that none is an alias such as "last". */
-bool merge_is_series(const char *const *paths, size_t path_count);
+/* Returns the list of numbers in a shape such as "weights:3,1", or NULL for another shape or none. */
+const char *merge_ratio_of(const char *shape);
 
 /* Whether steps or numbers in the paths have decided the order of a merge, and not only the caller. */
 bool merge_is_ordered(const struct emad_sum *sum);

@@ -5,16 +5,17 @@
 #include "client/emactl/files/folder_merge.h"
 
 #include "client/connection/error.h"
-#include "client/emactl/files/foreign_file.h"
+#include "client/emactl/files/further_weights.h"
+#include "client/emactl/files/lora_check.h"
 #include "client/emactl/files/new_folder.h"
 #include "client/emactl/files/weights_folder.h"
 #include "client/sums/merge.h"
 #include "client/sums/merge_check.h"
 #include "proto/util/name.h"
 
-#include <dirent.h>
 #include <errno.h>
 #include <fcntl.h>
+#include <fts.h>
 #include <limits.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -87,19 +88,37 @@ static int tensors_check(const struct weights_folder *folder, const struct weigh
 	return code;
 }
 
-static int files_check(struct parts *parts, const struct weights_folder *folder, bool is_sampled, struct reason *reason)
+static int files_check(struct parts *parts, const struct weights_folder *folder, struct reason *reason)
 {
 	int code = 0;
 
 	for (uint32_t i = 0; i < folder->part_count && !code; i++)
-		code = merge_check_file(parts, folder->parts[i].path, is_sampled, reason);
+		code = merge_check_file(parts, folder->parts[i].path, reason);
 	for (uint32_t i = 0; i < folder->component_count && !code; i++)
-		code = files_check(parts, folder->components[i], is_sampled, reason);
+		code = files_check(parts, folder->components[i], reason);
+	return code;
+}
+
+/* Hashes the safetensors files in and below a directory, because checkpoints may differ in a head alone. */
+static int files_hash(const char *path, bool is_whole, uint64_t *checksum, struct reason *reason)
+{
+	char *const roots[] = {(char *)(uintptr_t)path, NULL};
+	FTS *tree = fts_open(roots, FTS_LOGICAL | FTS_NOCHDIR, NULL);
+	int code = tree ? 0 : -errno;
+
+	for (FTSENT *entry; !code && (entry = fts_read(tree));) {
+		if (entry->fts_level > 0 && (!kept_files_is_of_model(entry->fts_name) || strcmp(entry->fts_name, "ema") == 0))
+			fts_set(tree, entry, FTS_SKIP);
+		else if (entry->fts_info == FTS_F && name_ends(entry->fts_name, ".safetensors"))
+			code = merge_check_hash(entry->fts_path, is_whole, checksum, reason);
+	}
+	if (tree)
+		fts_close(tree);
 	return code;
 }
 
 /* Adds a checkpoint to the parts. Its first file tells the step, if any does. */
-static int part_add(struct parts *parts, const struct weights_folder *folder, bool is_sampled, struct reason *reason)
+static int part_add(struct parts *parts, const struct weights_folder *folder, struct reason *reason)
 {
 	const struct weights_folder *first = folder->part_count > 0 ? folder : folder->components[0];
 	const int code = parts_add(parts, first->parts[0].path, reason);
@@ -113,18 +132,17 @@ static int part_add(struct parts *parts, const struct weights_folder *folder, bo
 		bytes--;
 	path = parts->items[parts->count - 1].path;
 	path[bytes] = '\0';
-	return files_check(parts, folder, is_sampled, reason);
+	return files_check(parts, folder, reason);
 }
 
 /* Makes a part of each directory, and checks that all have the tensors of the first one, and no others. */
 static int parts_collect(const char *const *paths, size_t path_count, struct parts *parts, struct reason *reason)
 {
-	const bool is_sampled = !merge_is_series(paths, path_count);
 	struct weights_folder *first = NULL;
 	int code = weights_folder_open_checkpoint(paths[0], &first, reason);
 
 	if (!code)
-		code = part_add(parts, first, is_sampled, reason);
+		code = part_add(parts, first, reason);
 	for (size_t i = 1; i < path_count && !code; i++) {
 		struct weights_folder *folder = NULL;
 
@@ -134,7 +152,7 @@ static int parts_collect(const char *const *paths, size_t path_count, struct par
 		if (!code)
 			code = tensors_check(folder, first, reason);
 		if (!code)
-			code = part_add(parts, folder, is_sampled, reason);
+			code = part_add(parts, folder, reason);
 		weights_folder_close(folder);
 	}
 	weights_folder_close(first);
@@ -274,6 +292,8 @@ static int job_run(struct job *job, const char *path, struct reason *reason)
 		return code;
 	code = folder_fill(job, newest, target.temporary, reason);
 	if (!code)
+		code = further_weights_merge(job->blend, target.temporary, job->blend->context, reason);
+	if (!code)
 		code = new_folder_commit(&target, reason);
 	new_folder_abandon(&target);
 	return code;
@@ -305,41 +325,11 @@ int folder_merge(const char *const *paths, size_t path_count, const char *output
 	int code = parts_collect(paths, path_count, &parts, &reason);
 
 	if (!code)
+		code = merge_check_parts(&parts, options->shape, files_hash, &reason);
+	if (!code)
+		code = lora_check(paths, path_count, &reason);
+	if (!code)
 		code = merge_parts(&parts, (struct merge_output){output, folder_write}, options, ret_sum, &reason);
 	parts_finish(&parts);
 	return error_report(code, &reason);
-}
-
-/* ---- what is not merged --------------------------------------------------------------------------------------- */
-
-static int model_filter(const struct dirent *entry)
-{
-	return kept_files_is_of_model(entry->d_name);
-}
-
-void folder_merge_unmerged(const char *checkpoint, const char *merged, json_t *omitted, json_t *copied)
-{
-	struct dirent **entries = NULL;
-	const int count = scandir(checkpoint, &entries, model_filter, alphasort);
-
-	for (int i = 0; i < count; i++) {
-		const char *name = entries[i]->d_name;
-		char *from = NULL, *to = NULL;
-		struct stat facts;
-
-		if (asprintf(&from, "%s/%s", checkpoint, name) < 0)
-			from = NULL;
-		else if (asprintf(&to, "%s/%s", merged, name) < 0)
-			to = NULL;
-		else if (lstat(from, &facts) == 0 && S_ISDIR(facts.st_mode))
-			folder_merge_unmerged(from, to, omitted, copied);
-		else if ((kept_files_is_weights(name) || kept_files_has_weights(from)) && access(to, F_OK) < 0)
-			json_array_append_new(omitted, answer_text(from));
-		else if (foreign_file_is_pickled(from) || name_ends(name, ".npy"))
-			json_array_append_new(access(to, F_OK) < 0 ? omitted : copied, answer_text(from));
-		free(from);
-		free(to);
-		free(entries[i]);
-	}
-	free(entries);
 }

@@ -33,3 +33,6 @@ void kept_files_destroy(struct kept_files *files);
 
 /* Writes the files into an open directory, and syncs them. -errno with a sentence. */
 int kept_files_write(const struct kept_files *files, bool with_weights, int directory, struct reason *reason);
+
+/* Copies one file, and syncs it. -errno with a sentence. */
+int kept_files_copy(const char *from, const char *to, struct reason *reason);

@@ -17,8 +17,8 @@ struct torch_file_staged {
 };
 
 /*
- * Checks that PyTorch is installed, if `path` names a PyTorch file. `path` may be NULL. Returns 0, or prints an error
- * and returns an exit status.
+ * Checks that emad writes the format that `path` names, and that PyTorch is installed if it is needed. `path` may be
+ * NULL. Returns 0, or prints an error and returns an exit status.
  */
 int torch_file_check(const struct emactl *emactl, const char *path);
 

@@ -72,9 +72,10 @@ static int sum_of(const struct torch_merge *request, const json_t *answer, struc
 int torch_merge_run(const struct torch_merge *request, struct file_progress *copying, struct emad_sum **ret_sum,
 		    json_t **ret_answer, struct reason *reason)
 {
+	const char *mode = request->may_lack_weights ? "write-or-copy" : "write";
 	const char *const options[] = {"emad._emactl",
 				       "merge",
-				       request->is_dry ? "dry" : "write",
+				       request->is_dry ? "dry" : mode,
 				       request->output ? request->output : "",
 				       request->shape,
 				       request->dtype ? request->dtype : "",

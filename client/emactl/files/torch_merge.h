@@ -13,6 +13,7 @@ struct torch_merge {
 	const char *output; /* `output`, `dtype` and `key` may be NULL. */
 	const char *dtype;
 	const char *key;
+	bool may_lack_weights; /* files without any tensor give a copy of the last */
 	bool is_dry; /* A dry run checks everything but the tensors' values, and writes nothing. */
 };
 

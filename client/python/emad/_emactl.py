@@ -10,6 +10,7 @@ import errno
 import importlib.util
 import json
 import os
+import shutil
 import signal
 import sys
 import time
@@ -17,7 +18,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from ._errors import Error
-from ._files.torch_files import convert
+from ._files.torch_files import convert, replacing
 
 _PROGRESS_SECONDS = 0.05
 
@@ -36,7 +37,12 @@ def _convert(written: str, target: str) -> dict[str, Any]:
 def _merge(mode: str, output: str, shape: str, dtype: str, key: str, *paths: str) -> dict[str, Any]:
     os.environ["OPENBLAS_NUM_THREADS"] = "1"  # NumPy would otherwise start an unused thread for each core.
     from ._files.merged_files import Merge  # Import late, because it needs NumPy.
+    from ._files.weight_parts import Checkpoint
 
+    if mode == "write-or-copy" and not Checkpoint(Path(paths[-1])).has_tensors():
+        with open(paths[-1], "rb") as source, replacing(Path(output)) as copy:
+            shutil.copyfileobj(source, copy)
+        return {}
     merged, shown = Merge(paths, Path(output) if output else None, shape, dtype or None, key), 0.0
 
     def on_progress(done: int, total: int) -> None:
@@ -45,7 +51,7 @@ def _merge(mode: str, output: str, shape: str, dtype: str, key: str, *paths: str
             shown = time.monotonic()
             print(json.dumps([done, total]), flush=True)
 
-    size = merged.write("merged", on_progress) if mode == "write" else 0
+    size = merged.write("merged", on_progress) if mode != "dry" else 0
     return {
         "steps": merged.sort_keys,
         "shown_steps": [share.step for share in merged.shares],

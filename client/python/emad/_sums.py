@@ -112,13 +112,13 @@ def merge(
     shape: the learning rate decay to imitate: "linear" (the default) and "uniform" give the plain mean, and
     "minus-sqrt" weighs older checkpoints more.
     weights: your own ratio instead of a shape, such as [3, 1]: one number for each path, in the order of `paths`. They
-    must not be negative, and are scaled to a sum of 1.
+    must not be negative, and are scaled to a sum of 1. Without them, a copy of another input and the result of an
+    earlier merge are refused.
     key: the only part of PyTorch's checkpoints to average, such as "state_dict_ema". By default all parts that hold
     weights are averaged, and the logger "emad" names them at level INFO.
     profile ("merged"), dtype, progress: as for posthoc.
 
-    A `ResumeWarning` says what was not averaged, which step counts several times, and what to do before you use the
-    result.
+    A `ResumeWarning` says what was not averaged, and what to do before you use the result.
 
     "WSM: Decay-Free Learning Rate Schedule via Checkpoint Merging for LLM Pre-training".
     """

@@ -129,7 +129,7 @@ def test_without_python_emactl_says_the_name_to_use(commands: Any, run: Any, tmp
 def test_a_failed_conversion_leaves_no_file(commands: Any, run: Any, tmp_path: Path) -> None:
     (tmp_path / "best.pt").mkdir()
     done = run(*commands["export"], "-o", "best.pt", cwd=tmp_path, EMAD_PYTHON=warm_python())
-    assert done.returncode == CANNOT_CREATE and "best.pt: Is a directory" in done.stderr, done.stderr
+    assert done.returncode == CANNOT_CREATE and "best.pt is a directory" in done.stderr, done.stderr
     assert set(os.listdir(tmp_path)) == {"in", "best.pt"}
 
 

@@ -2,6 +2,7 @@
 
 import json
 import subprocess
+import sys
 
 import numpy
 import pytest
@@ -84,13 +85,17 @@ def test_heads_are_merged_and_the_training_state_is_left_out(run, tmp_path, stem
 
 
 @pytest.mark.parametrize("component", ["", "unet"])
-def test_weights_beside_an_index_are_merged_or_named(run, tmp_path, component):
+def test_weights_beside_an_index_and_in_subdirectories_are_merged(run, tmp_path, component):
     folders = [save(tmp_path / f"checkpoint-{step}" / component, values_of(step), 2) for step in (1, 2)]
     checkpoints = sorted(tmp_path.iterdir())
-    omitted = ["model.fp16.safetensors", "mm_projector.bin", "adapters/style/adapter_model.safetensors"]
+    omitted = ["pytorch_model.bin", "onnx/model.onnx", "checkpoint-0/model.safetensors"]
     for seed, folder in enumerate(folders):
         safetensors.save_file(values_of(seed, ["projector.weight"]), folder / "projector.safetensors")
-        (folder / "adapters/style").mkdir(parents=True)
+        save(folder / "heads/style", values_of(seed + 10), 2)
+        save(folder / "ema", values_of(seed + 20))
+        (folder / "frozen.npy").write_text("the same")
+        for inner in ("onnx", "checkpoint-0"):
+            (folder / inner).mkdir()
         for file in (*omitted, "optimizer.pt", "scheduler.pt", "rng_state_0.pth", "training_args.bin"):
             safetensors.save_file(values_of(7), folder / file)
         if component:
@@ -101,10 +106,49 @@ def test_weights_beside_an_index_are_merged_or_named(run, tmp_path, component):
     assert sorted(named) == sorted(str(folders[1] / f) for f in omitted)
     done = run("merge", *checkpoints, "-o", tmp_path / "again", "--json")
     assert sorted(json.loads(done.stdout)["omitted"]) == sorted(str(folders[1] / file) for file in omitted)
-    for folder in folders:
-        (folder / omitted[0]).unlink()
-    assert_mean(tmp_path / "merged" / component, folders)
+    for inner in ("", "heads/style", "ema"):
+        assert_mean(tmp_path / "merged" / component / inner, [folder / inner for folder in folders])
+    assert listing(tmp_path / "merged" / component / "heads") == listing(folders[1] / "heads")
+    assert (tmp_path / "merged" / component / "frozen.npy").read_text() == "the same"
     assert "projector" not in (tmp_path / "merged" / component / INDEX).read_text()
+
+
+@pytest.mark.parametrize("file", ["head/model.safetensors", "head.npz", "head.pt"])
+def test_weights_that_cannot_be_averaged_are_refused(run, tmp_path, file):
+    folders = [save(tmp_path / f"checkpoint-{step}", values_of(step)) for step in (1, 2)]
+    for seed, folder in enumerate(folders if file == "head.npz" else folders[1:]):
+        (folder / file).parent.mkdir(exist_ok=True)
+        safetensors.save_file(values_of(seed), folder / file)
+    done = run("merge", *folders, "-o", tmp_path / "merged")
+    assert done.returncode == DATA and file in done.stderr and sorted(tmp_path.iterdir()) == folders
+
+
+@pytest.mark.long
+def test_files_of_torch_save_beside_the_model_are_merged(run, tmp_path):
+    torch = pytest.importorskip("torch")
+    folders = [save(tmp_path / f"checkpoint-{step}", values_of(step)) for step in (1, 2)]
+    for step, folder in enumerate(folders):
+        for file in ("mm_projector.bin", "custom_checkpoint_0.pkl"):
+            torch.save({"weight": torch.full((2, 2), 4.0 * step)}, folder / file)
+        torch.save({"seen": step}, folder / "data_args.bin")
+    done = run("merge", *folders[::-1], "--weights", "3,1", "-o", tmp_path / "merged", EMAD_PYTHON=sys.executable)
+    assert done.returncode == 0 and "warning" not in done.stderr, done.stderr
+    for file in ("mm_projector.bin", "custom_checkpoint_0.pkl"):
+        assert torch.load(tmp_path / "merged" / file)["weight"].tolist() == [[3, 3], [3, 3]]
+    assert torch.load(tmp_path / "merged/data_args.bin") == {"seen": 1}
+
+
+@pytest.mark.parametrize("inner", ["", "style"])
+@pytest.mark.parametrize(("seeds", "alphas", "status"), [((0, 0), (8, 8.0), 0), ((0, 1), (8, 8), DATA), ((0, 0), (8, 16), DATA)])
+def test_lora_adapters_must_share_their_seed_and_scale(run, tmp_path, inner, seeds, alphas, status):
+    folders = [save(tmp_path / name, values_of(ord(name))) for name in "ab"]
+    for folder, seed, alpha in zip(folders, seeds, alphas):
+        start, trained = (values_of(one, ["q.lora_A.weight"], 300) for one in (seed, ord(folder.name)))
+        save(folder / inner, {name: start[name] + trained[name] / 2 for name in start}, stem="adapter_model")
+        (folder / inner / "adapter_config.json").write_text(json.dumps({"lora_alpha": alpha}))
+    done = run("merge", *folders, "-o", tmp_path / "merged")
+    assert done.returncode == status and ("add_weighted_adapter" in done.stderr) == bool(status)
+    assert (tmp_path / "merged").exists() == (status == 0)
 
 
 @pytest.mark.parametrize(("mark", "parts"), [("modules.json", ["", "2_Dense"]), ("model_index.json", ["unet", "vae"])])
@@ -125,7 +169,7 @@ ODD = {
     "fewer": values_of(0, NAMES[:-1]),
     "more": values_of(0, [*NAMES, f"more.{LAST}"]),
     "shape": {**values_of(0), LAST: numpy.zeros(2, numpy.float32)},
-    "dtype": {**values_of(0), LAST: numpy.zeros((3, 5), numpy.float16)},
+    "dtype": {**values_of(0), LAST: numpy.zeros((3, 5), numpy.int32)},
     "nan": {**values_of(0), LAST: numpy.full((3, 5), numpy.nan, numpy.float32)},
 }
 
@@ -142,7 +186,8 @@ def test_a_tensor_that_does_not_fit_is_named_and_nothing_is_left(run, tmp_path, 
 def test_what_cannot_be_merged_or_written_is_refused(run, tmp_path):
     a, b = (save(tmp_path / name, values_of(0)) for name in "ab")
     assert run("merge", a, b, "--dry-run").returncode == 0
-    assert run("merge", a, b, "-o", b).returncode == CANNOT_CREATE
+    assert run("merge", a, b, "-o", b).returncode == USAGE
+    assert run("merge", a, "-o", b).returncode == CANNOT_CREATE
     assert run("merge", a, b / "model.safetensors", "-o", tmp_path / "merged").returncode != 0
     assert run("merge", a, b, "--dtype", "f16", "-o", tmp_path / "merged").returncode == USAGE
     (b / "config.json").write_text(json.dumps({"quantization_config": {"quant_method": "fp8"}}))

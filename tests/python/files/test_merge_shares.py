@@ -2,7 +2,6 @@
 
 import json
 import os
-import warnings
 
 import emad
 import pytest
@@ -107,31 +106,71 @@ def test_an_epoch_that_restarts_in_a_second_stage_keeps_the_order(pattern, store
     assert [part.path for part in emad.merge(paths[::-1], None).parts] == paths
 
 
+@pytest.mark.parametrize("stored", ["epoch step", "epoch", ""])
+@pytest.mark.parametrize("restarts", ["epoch", "step"])
+def test_the_times_of_the_files_tell_which_count_has_restarted(stored, restarts):
+    rows = [(8, 900), (9, 1000), (0, 1100)] if restarts == "epoch" else [(8, 900), (8, 1000), (9, 100)]
+    pattern = {"epoch step": "{0:c}", "epoch": "save-{0}", "": "epoch={1}-step={2}"}[stored]
+    states = {
+        pattern.format(97 + index, *row): {
+            **network().state_dict(),
+            **dict(zip(stored.split(), row)),
+        }
+        for index, row in enumerate(rows)
+    }
+    paths = save(states, ".pt" if stored else ".safetensors")
+    for hour, path in enumerate(paths):
+        os.utime(path, (3600 * hour, 3600 * hour))
+    assert [part.path for part in emad.merge(paths[::-1], None).parts] == paths
+
+
 @FORMATS
-def test_last_and_best_are_named_if_they_repeat_a_checkpoint(merge, ending):
-    states = {name: network().state_dict() for name in ("epoch-1", "epoch-2", "other")}
+def test_a_copy_counts_twice_only_on_request(run, merge, ending):
+    states = {name: {"weight": torch.randn(3, 3)} for name in ("epoch-1", "epoch-2", "other")}
     *paths, last = save({**states, "last": states["epoch-2"]}, ending)
     os.symlink(paths[0], f"best{ending}")
-    first, second = merge(*paths, f"best{ending}", last, "-n")["warnings"]
-    assert paths[0] in first and "best" in first and paths[1] in second and last in second
-    assert not merge(*paths, paths[0], "-n")["warnings"]
-    assert not merge(*paths, last, "--weights", "1,1,1,0", "-n")["warnings"]
+    for copy, original in ((last, paths[1]), (f"best{ending}", paths[0]), (paths[2], paths[2])):
+        done = run("merge", *paths, copy, "-o", f"merged{ending}")
+        assert done.returncode == USAGE and copy in done.stderr and original in done.stderr
+        assert not os.path.exists(f"merged{ending}")
+    assert not merge(*paths, last, "--weights", "1,1,1,1", "-o", f"merged{ending}")["warnings"]
+    assert_mean(load(file_of(f"merged{ending}")), list(states.values()), [0.25, 0.5, 0.25])
+
+
+@FORMATS
+def test_checkpoints_that_differ_in_one_value_are_no_copies(merge, ending):
+    states = {name: {"weight": torch.zeros(300, 300)} for name in "abc"}
+    states["b"]["weight"][0, 0], states["c"]["weight"][-1, -1] = 3, 3
+    merge(*save(states, ending), "-o", f"merged{ending}")
+    assert load(file_of(f"merged{ending}"))["weight"].sum() == 2
+
+
+@FORMATS
+def test_an_earlier_result_is_neither_counted_nor_overwritten(run, merge, ending):
+    paths, result = save({name: network().state_dict() for name in "ab"}, ending), f"merged{ending}"
+    merge(*paths, "-o", result)
+    before = load(file_of(result))
+    for output in (result, f"again{ending}"):
+        assert run("merge", *paths, result, "-o", output).returncode == USAGE
+    assert run("merge", *paths, result, "--weights", "1,1,1", "-o", result).returncode == USAGE
+    torch.testing.assert_close(load(file_of(result)), before, rtol=0, atol=0)
+    merge(*paths, result, "--weights", "1,1,1", "-o", f"again{ending}")
+    merge(result, f"again{ending}", "-n")
 
 
 @FILES
 def test_equal_steps_are_a_repeat_only_with_equal_weights(ending):
     states = {name: {**network().state_dict(), "step": step} for name, step in zip("abc", (1, 2, 2))}
-    paths = save({**states, "d": states["b"]}, ".pt")
+    paths = save({**states, "d": states["b"], "e": {**states["a"], "step": 3}}, ".pt")
     if ending != ".pt":
         for path in paths:
             emad.merge([path], path + ending)
         paths = [path + ending for path in paths]
-    with pytest.warns(emad.ResumeWarning, match="b.pt.*d.pt"):
+    with pytest.raises(emad.ArgumentError, match="b.pt.*d.pt"):
         emad.merge(paths, None)
-    with warnings.catch_warnings():
-        warnings.simplefilter("error")
-        assert len(emad.merge(paths[:3], None).parts) == 3
-        assert len(emad.merge(paths[1:3], None).parts) == 2
+    assert len(emad.merge([*paths[:3], paths[4]], None).parts) == 4
+    with pytest.raises(emad.ArgumentError):
+        emad.merge(paths[:3], paths[0])
 
 
 @FORMATS

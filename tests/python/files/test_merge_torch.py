@@ -288,7 +288,6 @@ def test_a_dtype_converts_the_weights_alone():
     emad.merge(files, "wide.safetensors", dtype="f32")
     assert_mean(load("wide.safetensors"), [{**state, "weight": state["weight"].float()} for state in states])
     assert_refused(files, emad.ArgumentError, "merged.safetensors", dtype="f32")
-    assert_refused(files, emad.ArgumentError, "bf16", "merged.safetensors", dtype="f8_e4m3")
     large = save([{"weight": torch.full((2,), 1e6)}] * 2)
     assert_refused(large, emad.LimitError, "too large for F16", "merged.safetensors", dtype="f16")
 
@@ -305,7 +304,7 @@ def test_a_dtype_converts_the_weights_alone():
         ("cab", [{}] * 3, "cab"),
         ("ab", [{"step": torch.tensor([3, 4])}, {"step": torch.tensor([1, 2])}], "ab"),
         ("ab", [{"step": 2**63}, {"step": 1}], "ab"),
-        (["epoch2/m", "epoch1/m"], [{"step": 1}, {"step": 5}], ["epoch1/m", "epoch2/m"]),
+        (["epoch1/m", "epoch2/m"], [{"step": 5}, {"step": 1}], ["epoch1/m", "epoch2/m"]),
     ],
 )
 def test_files_are_ordered_by_step_and_then_by_name(names, facts, order):
@@ -329,7 +328,7 @@ def test_nan_and_infinity_pass_only_if_all_files_share_them(dtype):
     for number, (place, value) in enumerate([(0, torch.nan), (0, torch.inf), (0, -torch.inf)]):
         spoilt = copy.deepcopy(states)
         spoilt[number]["weight"][place] = value
-        assert_refused(save(spoilt), emad.CorruptError, f"'weight' holds NaN or infinity in '{number}.pt'")
+        assert_refused(save(spoilt), emad.CorruptError, f"{number}.pt: tensor 'weight' holds NaN or infinity")
 
 
 ODD = {
@@ -415,12 +414,12 @@ def test_a_file_that_changes_meanwhile_is_refused():
     assert_refused(files, emad.CorruptError, "has changed", progress=lambda *_: os.truncate(files[0], 10**6))
 
 
-def test_parts_that_share_their_memory_only_in_the_newest_file_are_warned_of():
+def test_parts_that_share_their_memory_only_in_the_newest_file_are_merged_apart():
     models = [network().state_dict() for _ in range(2)]
     files = save([{"model": models[0], "best": network().state_dict()}, {"model": models[1], "best": models[1]}])
-    with pytest.warns(emad.ResumeWarning, match="'best.0.weight' gets the average of 'model.0.weight'"):
-        emad.merge(files, "merged.pt")
-    assert_mean(load("merged.pt")["model"], models)
+    assert_refused(files, emad.ManifestError, "best.0.weight")
+    emad.merge(files, "merged.safetensors", key="model")
+    assert_mean(load("merged.safetensors"), models)
 
 
 def test_master_weights_in_the_optimizer_are_warned_of():

@@ -17,7 +17,7 @@ from .._models.modules import AsReal, Places, canonical_name, is_unreadable
 from .._models.saving import as_model_saves, has_own_way, is_dense
 from .._tensors import describe
 from .._warn import ModelWarning, warn
-from .torch_files import METADATA, is_torch_name, map_safetensors, replace_durably
+from .torch_files import METADATA, is_torch_name, map_safetensors, replace_durably, replacing, staged_for, torch_save
 
 _NAMES_SHOWN = 3
 
@@ -42,7 +42,7 @@ def completed_file(path: str | os.PathLike[str], found: Places, tied_once: bool)
         yield path
         return
     target = Path(path)
-    exported, partial = (target.with_name(f"{target.name}.{os.getpid()}.{kind}") for kind in ("safetensors", "partial"))
+    is_torch, exported = is_torch_name(target), staged_for(target)
     try:
         yield exported
         tensors, metadata = map_safetensors(exported)
@@ -50,21 +50,16 @@ def completed_file(path: str | os.PathLike[str], found: Places, tied_once: bool)
         is_same = state.keys() == tensors.keys() and all(
             is_dense(one) and one.data_ptr() == tensors[key].data_ptr() for key, one in state.items()
         )
-        if is_same and not is_torch_name(target):
+        if is_torch:
+            setattr(state, METADATA, metadata)
+            torch_save(state, target)
+        elif is_same:
             replace_durably(exported, target)
-            return
-        with open(partial, "xb") as file:
-            if is_torch_name(target):
-                setattr(state, METADATA, metadata)
-                torch.save(state, file)
-            else:
+        else:
+            with replacing(target) as file:
                 _write(file, _without_ties(state) if tied_once else state, metadata, target)
-            file.flush()
-            os.fsync(file.fileno())
-        replace_durably(partial, target)
     finally:
-        for temporary in (exported, partial):
-            temporary.unlink(missing_ok=True)
+        exported.unlink(missing_ok=True)
 
 
 def _values_of(found: Places, tensors: Mapping[str, torch.Tensor]) -> OrderedDict[str, Any]:

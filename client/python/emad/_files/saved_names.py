@@ -7,7 +7,6 @@ The file's metadata records the conversion, so undoing it needs neither the mode
 from __future__ import annotations
 
 import json
-import os
 from collections.abc import Collection, Mapping
 from pathlib import Path
 
@@ -17,7 +16,7 @@ from .._base.safetensors import SIZE_BYTES, header_bytes, header_of, header_size
 from .._models.saved_as import Recipe, applied, renamed, rules_of, saved_recipes
 from .._tensors import describe
 from .._warn import ModelWarning, warn
-from .torch_files import map_safetensors, replace_durably
+from .torch_files import map_safetensors, replacing
 
 # The metadata key under which convert() records what it did, so that it can be undone. The value is a JSON object:
 # - "rules" says how each saved tensor is built from in-memory ones. client/emactl/files/saved_as.h has the format.
@@ -131,18 +130,11 @@ def _write(
         (name, describe(name, first[name])[0], shapes[name], shapes[name].numel() * first[name].element_size())
         for name in names
     )
-    partial = path.with_name(f".{path.name}.{os.getpid()}.partial")
-    try:
-        with open(partial, "wb") as file:
-            file.write(header_bytes(rows, metadata)[0])
-            file.writelines(
-                _gather(recipes[name], tensors).view(torch.uint8).numpy().data for name in names if shapes[name].numel()
-            )
-            file.flush()
-            os.fsync(file.fileno())
-        replace_durably(partial, path)
-    finally:
-        partial.unlink(missing_ok=True)
+    with replacing(path) as file:
+        file.write(header_bytes(rows, metadata)[0])
+        file.writelines(
+            _gather(recipes[name], tensors).view(torch.uint8).numpy().data for name in names if shapes[name].numel()
+        )
 
 
 def _sources(recipe: Recipe) -> list[str]:

@@ -10,6 +10,7 @@ import json
 import math
 import os
 from collections.abc import Collection, Iterator, Mapping
+from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 import torch
@@ -18,7 +19,7 @@ from .._base.safetensors import TIED, header_bytes
 from .._client import Exported
 from .._device.pieces import split
 from .._errors import ArgumentError
-from .._files.torch_files import replace_durably, written_as_called
+from .._files.torch_files import create_like, is_torch_name, replace_durably, written_as_called
 from .._models.tied import as_attribute
 from .._ranks.node_boxes import (
     MARK,
@@ -244,11 +245,12 @@ class _File:
         self._temporary = f"{self._path}.{os.getpid()}.tmp"
         header, size = header_bytes(((one.name, one.dtype, one.shape, one.bytes) for one in tensors), metadata)
         self.byte_count = len(header) + size
-        self._failure: OSError | None = None
+        self._failure: OSError | ArgumentError | None = None
         try:
-            self._file = open(self._temporary, "wb")  # noqa: SIM115  # closed by finish() or drop()
+            is_torch_name(Path(self._path))  # This raises for a format that emad does not write.
+            self._file = create_like(self._temporary, Path(self._path))  # closed by finish() or drop()
             self._file.write(header)
-        except OSError as error:
+        except (OSError, ArgumentError) as error:
             self._failure = error
 
     def write(self, values: torch.Tensor) -> None:

@@ -24,6 +24,7 @@ struct command_option {
 	const char *argument; /* the argument's name in the help; NULL: the option takes none */
 	const char *text;     /* what the option does, a phrase */
 	bool is_repeated;     /* the option may be given several times; a command has one such option at most */
+	bool is_pattern;      /* the same for a second option, whose arguments go to `patterns` */
 };
 
 struct command {
@@ -55,6 +56,8 @@ struct emactl {
 	const char *values[COMMAND_OPTION_COUNT_MAX]; /* of the command's options: NULL, or the argument, or "" */
 	unsigned repeated_count;
 	const char *repeated[REPEATED_COUNT_MAX]; /* the arguments of the option that may be given several times */
+	unsigned pattern_count;
+	const char *patterns[REPEATED_COUNT_MAX + 1]; /* ends with NULL */
 	unsigned argument_count;
 	char **arguments; /* borrowed from argv */
 };

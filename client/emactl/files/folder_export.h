@@ -12,7 +12,6 @@
 struct folder_export_info {
 	struct emad_export_info info; /* tensor_count and file_bytes are those of the folder's weights */
 	char note[512];               /* for the user: which tensors were copied from the other folder; or "" */
-	char warning[1024];           /* for the user: which tensors of the average the folder has no place for; or "" */
 };
 
 /* What is remembered from one published version to the next. The caller zeroes it at first. */
@@ -34,7 +33,7 @@ void publication_finish(struct publication *publication);
  * Writes the newest version, or the one that options name, to path, where there must be nothing or an empty folder. The dtype
  * in options does not count. The folder appears whole or not at all. If the daemon takes the version back meanwhile, this tries
  * again, three times in all. publication: NULL for a plain export. Codes of emad_export; STATUS_EARGUMENT: the average does not
- * fit `like`; mostly with a sentence.
+ * fit `like`, or has trained tensors for which it has no place; mostly with a sentence.
  */
 int folder_export(struct emad_client *client, const char *model, const char *profile, const struct weights_folder *like,
                   const char *path, const struct emad_export_options *options, struct publication *publication,

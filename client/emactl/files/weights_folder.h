@@ -30,6 +30,7 @@ struct weights_folder {
 	bool may_have_twins;
 	bool is_merged;     /* it is an input of a merge */
 	bool is_checkpoint; /* Hugging Face's Trainer has written it */
+	const char *const *skipped; /* borrowed; only for --like: the patterns of --skip, and then NULL */
 	struct kept_files *files; /* owned; only for --like; those of a component include its weights */
 	json_t *config;           /* owned; the contents of config.json, or NULL; weights_folder_open does not read it */
 };

@@ -13,8 +13,6 @@ struct metric {
 	char name[SCORE_NAME_BYTES_MAX + 1];
 	enum emad_score_order order; /* as the command line says */
 	bool is_found;               /* in the latest run, which has succeeded */
-	bool is_key_missing;         /* the latest run has printed other metrics in its place */
-	bool is_guess_told;          /* the next evaluations print the same, so one warning is enough */
 	double value;
 };
 
@@ -23,7 +21,7 @@ struct evaluation {
 	const char *command;
 	unsigned metric_count;
 	struct metric metrics[REPEATED_COUNT_MAX];
-	bool has_wrong_keys; /* the latest run has printed only metrics that were not asked for, so it counts as failed */
+	bool has_wrong_keys; /* the latest run has printed numbers, but none of the metrics, so it counts as failed */
 	json_t *warnings; /* owned; an array of all that were given, for --json */
 	json_t *printed;  /* owned; an object whose keys are the warnings that were printed */
 };

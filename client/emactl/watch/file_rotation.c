@@ -1,76 +1,87 @@
 /*
- * Names that sort by their steps, and going through a directory for them. See file_rotation.h.
+ * Claims a name by creating it, which is atomic on NFS too, and then renames over the claim. See file_rotation.h.
  */
 #include "client/emactl/watch/file_rotation.h"
 
 #include "client/emactl/files/new_folder.h"
+#include "client/emactl/requests/fields.h"
+#include "proto/wire/limits.h"
 
-#include <dirent.h>
 #include <errno.h>
+#include <fcntl.h>
 #include <inttypes.h>
-#include <stdbool.h>
 #include <stdio.h>
-#include <stdlib.h>
 #include <string.h>
-
-const char FILE_ROTATION_SUFFIX[] = ".safetensors";
+#include <sys/stat.h>
+#include <unistd.h>
 
 enum { STEP_DIGITS = 20 };
 
-/* "run42%net.ema." */
-static size_t prefix_write(const char *model, const char *profile, char name[ROTATION_NAME_BYTES])
+void file_rotation_finish(struct file_rotation *rotation)
 {
-	const int bytes = snprintf(name, ROTATION_NAME_BYTES, "%.*s.%.*s.", MODEL_NAME_BYTES_MAX, model,
-	                           PROFILE_NAME_BYTES_MAX, profile);
+	json_decref(rotation->written);
+	json_decref(rotation->loaded);
+}
 
-	for (char *at = name; *at; at++) {
-		if (*at == '/')
-			*at = '%';
+void file_rotation_temporary(const struct file_rotation *rotation, char ret_path[PATH_MAX])
+{
+	snprintf(ret_path, PATH_MAX, "%s/.emad-watch-%d-%" PRIu64 ".tmp", rotation->directory, (int)getpid(), fields_now_us());
+}
+
+static int name_claim(const struct file_rotation *rotation, const char *path)
+{
+	const int fd = rotation->has_directories ? -1 : open(path, O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC, 0666);
+
+	if (rotation->has_directories)
+		return mkdir(path, 0777) < 0 ? -errno : 0;
+	return fd < 0 || close(fd) < 0 ? -errno : 0;
+}
+
+int file_rotation_add(struct file_rotation *rotation, const char *model, const char *profile, uint64_t step,
+                      char path[PATH_MAX], struct reason *reason)
+{
+	char name[MODEL_NAME_BYTES_MAX + PROFILE_NAME_BYTES_MAX + 64], claimed[PATH_MAX], number[24] = "";
+	int code = -EEXIST;
+
+	snprintf(name, sizeof(name), "%s.%s.%0*" PRIu64, model, profile, STEP_DIGITS, step);
+	for (char *slash = name; (slash = strchr(slash, '/'));)
+		*slash = '%';
+	for (unsigned next = 2; code == -EEXIST; next++) {
+		snprintf(claimed, sizeof(claimed), "%s/%s%s%s", rotation->directory, name, number,
+		         rotation->has_directories ? "" : ".safetensors");
+		code = name_claim(rotation, claimed);
+		snprintf(number, sizeof(number), "-%u", next);
 	}
-	return (size_t)bytes;
+	if (!code && rename(path, claimed) < 0) {
+		code = -errno;
+		remove(claimed);
+	}
+	if (code) {
+		(void)folder_remove(path, NULL);
+		return reason_set(reason, code, "cannot create %s: %s", claimed, status_text(code));
+	}
+	strcpy(path, claimed);
+	if (!json_object_get(rotation->written, profile))
+		json_object_set_new(rotation->written, profile, json_array());
+	if (rotation->keep > 0)
+		json_array_append_new(json_object_get(rotation->written, profile), json_string_nocheck(path));
+	return 0;
 }
 
-void file_rotation_name(const char *model, const char *profile, const uint64_t *step, const char *suffix,
-                        char name[ROTATION_NAME_BYTES])
+int file_rotation_trim(struct file_rotation *rotation, const char *profile, const char *succeeded, struct reason *reason)
 {
-	const size_t bytes = prefix_write(model, profile, name);
+	json_t *paths = json_object_get(rotation->written, profile);
+	int code = 0;
 
-	if (step)
-		snprintf(name + bytes, ROTATION_NAME_BYTES - bytes, "%0*" PRIu64 "%s", STEP_DIGITS, *step, suffix);
-	else
-		snprintf(name + bytes, ROTATION_NAME_BYTES - bytes, "next%s", suffix);
-}
-
-static bool name_fits(const char *name, const char *prefix, size_t prefix_bytes, const char *suffix)
-{
-	return strncmp(name, prefix, prefix_bytes) == 0 &&
-	       strspn(name + prefix_bytes, "0123456789") == STEP_DIGITS &&
-	       strcmp(name + prefix_bytes + STEP_DIGITS, suffix) == 0;
-}
-
-int file_rotation_trim(const char *directory, const char *model, const char *profile, const char *suffix, uint64_t count,
-                       const char *kept, struct reason *reason)
-{
-	char prefix[ROTATION_NAME_BYTES], path[4096];
-	const size_t prefix_bytes = prefix_write(model, profile, prefix);
-	struct dirent **entries;
-	int entry_count, code = 0;
-	uint64_t left = 0;
-
-	entry_count = scandir(directory, &entries, NULL, alphasort);
-	if (entry_count < 0)
-		return reason_set(reason, -errno, "cannot list %s: %s", directory, status_text(-errno));
-	for (int i = 0; i < entry_count; i++)
-		left += name_fits(entries[i]->d_name, prefix, prefix_bytes, suffix);
-	for (int i = 0; i < entry_count; i++) {
-		if (left > count && name_fits(entries[i]->d_name, prefix, prefix_bytes, suffix) &&
-		    strcmp(entries[i]->d_name, kept) != 0 && !code) {
-			left--;
-			snprintf(path, sizeof(path), "%s/%s", directory, entries[i]->d_name);
-			code = folder_remove(path, reason);
+	if (succeeded && rotation->has_directories)
+		json_object_set_new(rotation->loaded, profile, json_string_nocheck(succeeded));
+	for (size_t i = 0; i + rotation->keep < json_array_size(paths) && !code;) {
+		if (json_equal(json_array_get(paths, i), json_object_get(rotation->loaded, profile))) {
+			i++;
+			continue;
 		}
-		free(entries[i]);
+		code = folder_remove(json_string_value(json_array_get(paths, i)), reason);
+		json_array_remove(paths, i);
 	}
-	free(entries);
 	return code;
 }

@@ -1,28 +1,38 @@
 /*
- * The files or folders of `emactl watch`: their names, and which of them stay.
+ * The files or directories that one `emactl watch` has written: their names, and which of them stay. Other commands may
+ * write into the same directory, so it replaces nothing, and deletes only its own.
  *
- *     run42%net.ema.00000000000000012000.safetensors     MODEL.PROFILE.STEP, '/' is '%'; folders have no suffix
+ *     run42%net.ema.00000000000000012000.safetensors     MODEL.PROFILE.STEP, '/' is '%'; directories have no suffix
+ *     run42%net.ema.00000000000000012000-2.safetensors   if that name was taken
  */
 #pragma once
 
-#include <stddef.h>
+#include <jansson.h>
+#include <limits.h>
+#include <stdbool.h>
 #include <stdint.h>
 
-#include "proto/wire/limits.h"
 #include "proto/wire/status.h"
 
-enum { ROTATION_NAME_BYTES = MODEL_NAME_BYTES_MAX + PROFILE_NAME_BYTES_MAX + 64 };
+struct file_rotation {
+	const char *directory; /* borrowed */
+	bool has_directories;
+	uint64_t keep;   /* how many stay for each profile; 0: all */
+	json_t *written; /* owned, like the next member; an array of paths for each profile, oldest first */
+	json_t *loaded;  /* for each profile the directory whose command has succeeded last */
+};
 
-/* The suffix of a version's file; that of a folder is "". */
-extern const char FILE_ROTATION_SUFFIX[];
+void file_rotation_finish(struct file_rotation *rotation);
 
-/* The name of a version's file or folder; step NULL: of one whose step is not known yet. */
-void file_rotation_name(const char *model, const char *profile, const uint64_t *step, const char *suffix,
-                        char name[ROTATION_NAME_BYTES]);
+/* Makes a path that nobody else uses, for a version whose step is not known yet. */
+void file_rotation_temporary(const struct file_rotation *rotation, char ret_path[PATH_MAX]);
+
+/* Renames what was written at `path`, and stores its new path there. It is removed on failure: -errno with a sentence. */
+int file_rotation_add(struct file_rotation *rotation, const char *model, const char *profile, uint64_t step,
+                      char path[PATH_MAX], struct reason *reason);
 
 /*
- * Removes the oldest versions (by step) of a profile from a directory, until at most `count` are left. Looks only at names with
- * this suffix, and never removes the one called `kept`. -errno with a sentence.
+ * Removes a profile's oldest versions. succeeded: the path whose command has just succeeded, or NULL. The last such
+ * directory always stays, because an inference engine may read it again. -errno with a sentence.
  */
-int file_rotation_trim(const char *directory, const char *model, const char *profile, const char *suffix, uint64_t count,
-                       const char *kept, struct reason *reason);
+int file_rotation_trim(struct file_rotation *rotation, const char *profile, const char *succeeded, struct reason *reason);

@@ -6,7 +6,6 @@
 #include "client/emactl/watch/printed_text.h"
 #include "proto/util/name.h"
 
-#include <stdint.h>
 #include <stdio.h>
 #include <string.h>
 
@@ -42,7 +41,7 @@ static bool quoted_add(struct printed_keys *keys, const char *line, const char *
 }
 
 /* Adds the word in front of a sign, if a number follows. Whole numbers are left out, because most are counters. */
-static bool label_add(struct printed_keys *keys, const char *line, const char *sign)
+static void label_add(struct printed_keys *keys, const char *line, const char *sign)
 {
 	const char *end = sign, *begin;
 	struct printed_number number;
@@ -54,36 +53,28 @@ static bool label_add(struct printed_keys *keys, const char *line, const char *s
 	/* The digits of a time, as in "12:00:01.5", are no label. */
 	if (begin + strspn(begin, "0123456789") >= end ||
 	    !printed_number_read(sign + 1 + strspn(sign + 1, " "), 0, &number) || number.is_integer)
-		return false;
+		return;
 	key_add(keys, begin, end);
-	return true;
 }
 
-void printed_keys_find(const char *text, const char *line, struct printed_keys *ret_keys)
+void printed_keys_find(const char *text, struct printed_keys *ret_keys)
 {
-	struct printed_keys quoted = {.are_in_braces = true}, labels = {0};
+	struct printed_keys quoted = {0}, labels = {0};
 	unsigned depth = 0;
 
 	for (const char *begin = text, *end; *begin; begin = end + (*end != '\0')) {
-		bool is_asked;
-
 		end = printed_line_end(begin);
-		is_asked = (uintptr_t)line >= (uintptr_t)begin && (uintptr_t)line < (uintptr_t)end;
 		/* An unindented line is outside of any object, also if a log message has left a brace open. */
 		if (!strchr(" \t}\"'", *begin))
 			depth = 0;
-		quoted.is_line_in_braces |= is_asked && depth > 0;
 		for (const char *at = begin; at < end && *at != PRINTED_BAR; at++) {
 			if (*at == '{')
 				depth++;
 			else if (*at == '}' && depth > 0)
 				depth--;
-			else if (*at == ':' && depth > 0 && quoted_add(&quoted, begin, at))
-				quoted.is_line_in_braces |= is_asked;
-			else if ((*at == ':' || *at == '=') && label_add(&labels, begin, at))
-				labels.has_line_key |= is_asked;
+			else if (*at == '=' || (*at == ':' && !(depth > 0 && quoted_add(&quoted, begin, at))))
+				label_add(&labels, begin, at);
 		}
 	}
-	quoted.has_line_key = quoted.is_line_in_braces;
 	*ret_keys = quoted.count > 0 ? quoted : labels;
 }

@@ -12,10 +12,6 @@ struct printed_keys {
 	unsigned count;
 	bool has_more;
 	char names[PRINTED_KEY_COUNT_MAX][PRINTED_KEY_BYTES_MAX + 1]; /* each once, cut to fit */
-	bool are_in_braces;                                           /* they are keys of JSON or of a dict */
-	bool is_line_in_braces;                                       /* the line is part of such an object */
-	bool has_line_key;                                            /* one of them stands in the line */
 };
 
-/* line: a place in the text about whose line the caller asks; NULL, or a place in another text: none. */
-void printed_keys_find(const char *text, const char *line, struct printed_keys *ret_keys);
+void printed_keys_find(const char *text, struct printed_keys *ret_keys);

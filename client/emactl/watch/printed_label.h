@@ -28,6 +28,3 @@ struct labelled {
  * the text as a whole may be a path: "hellaswag/acc,none" is acc in a row, or below keys, with the words hellaswag and none.
  */
 struct labelled printed_label_find(const char *text, const char *name);
-
-/* Whether the line at `line` has the name as a word of its own. */
-bool printed_label_is_in(const char *line, const char *name);

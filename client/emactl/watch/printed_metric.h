@@ -1,25 +1,24 @@
 /*
  * Decides which number in the output of an evaluation is a metric. Pure.
  *
- * Three things are certain: the name as a key of JSON or of a dict, a lone number, and exactly one number that is
- * labelled with the name and nothing else. Among the keys of several other metrics nothing is guessed. Everything else is a guess.
+ * A number counts if it is the only value of a key or label that is the name and nothing else, or if the command prints
+ * no other number. Nothing is guessed, because a wrong score would decide which version is kept.
  */
 #pragma once
 
 #include <stdbool.h>
 
 enum metric_certainty {
-	METRIC_MISSING,
-	METRIC_OTHER_KEYS, /* missing, and every candidate is the value of another key */
-	METRIC_UNLABELLED, /* a guess: no number has the name */
-	METRIC_AMBIGUOUS,  /* a guess: the name has several values, or is only a part of the label */
+	METRIC_MISSING,   /* the output has no number at all */
+	METRIC_UNNAMED,   /* no number has the name */
+	METRIC_AMBIGUOUS, /* the name has several values, or is only a part of a label */
 	METRIC_CERTAIN,
 };
 
 struct printed_metric {
 	enum metric_certainty certainty;
-	double value;     /* NaN if it is missing */
-	const char *line; /* where it stands; borrowed from the text */
+	double value;     /* NaN unless it is certain */
+	const char *line; /* where the name or the value stands, or NULL; borrowed from the text */
 };
 
 /*

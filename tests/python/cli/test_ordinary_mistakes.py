@@ -99,7 +99,7 @@ def test_a_score_that_is_not_among_the_keys_fails_and_lists_them(client, run, na
     command = """echo '{"loss": 0.4, "accuracy": 0.9}'"""
     done = run("watch", name, "--until-step", "1", "--dir", tmp_path, "--score", "val_loss", *more, "--exec", command)
     assert done.returncode == (0 if "accuracy" in more else 1)
-    assert "no number for val_loss. Give --score one of the keys that it printed: loss, accuracy\n" in done.stderr
+    assert "no number for val_loss" in done.stderr and "The keys are: loss, accuracy\n" in done.stderr
     assert list(client.scores(name)) == list(more[1:])
 
 

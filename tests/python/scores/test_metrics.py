@@ -57,14 +57,14 @@ def test_one_run_gives_several_metrics_each_with_its_direction(watch, client, na
     assert done.returncode == 0 and "INFO skill = 7" in done.stderr
 
 
-def test_a_guess_shows_its_line_and_its_number(watch, client, name):
-    done = watch("echo 0.9134; echo Done in 12.3 s", "--score", "accuracy=max")
-    (warning,) = [line for line in done.stderr.splitlines() if line.startswith("warning")]
-    assert (
-        "Done in 12.3 s" in warning
-        and warning.count("12.3") == 2
-        and latest(client, name) == {"accuracy": (12.3, False)}
-    )
+@pytest.mark.parametrize(
+    ("command", "shown"),
+    [("echo 0.9134; echo Done in 12.3 s", "accuracy: VALUE"), ("echo eval_accuracy: 0.9", "'eval_accuracy: 0.9'")],
+)
+def test_a_guess_is_not_stored(watch, client, name, command, shown):
+    done = watch(command, "--score", "accuracy=max")
+    assert done.returncode == 1 and shown in done.stderr
+    assert not any(row["scores"] for row in client.scores(name).values())
 
 
 def test_a_metric_is_found_far_from_the_end_of_a_long_output(watch, client, name):

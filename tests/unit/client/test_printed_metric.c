@@ -1,4 +1,4 @@
-/* Reading a metric from what evaluation programs print: the right number, and a doubt wherever it is a guess. */
+/* Reading a metric from what evaluation programs print: the right number, and none wherever it would be a guess. */
 #include "client/emactl/watch/printed_metric.h"
 
 #include <check.h>
@@ -11,7 +11,7 @@
 
 struct example {
 	const char *name;
-	double value;
+	double value; /* if none is certain: what a guess would take */
 	const char *texts[2]; /* standard output, and standard error or NULL */
 };
 
@@ -53,7 +53,6 @@ static const struct example CERTAIN[] = {
 	{"acc", 1, {"tensor(1., device='xpu:0', dtype=torch.float16)\n"}},
 	{"acc", 0.9134, {"np.float64(0.9134)\r\n"}},
 	{"acc", 0.9134, {TQDM "0.9134\n"}},
-	{"acc", 0.9134, {"0.9134\n", "acc: 0.5\n"}},
 	/* Labels. */
 	{"accuracy", 0.9134, {"\x1b[1mAccuracy\x1b[0m: \x1b[38;5;2m0.9134\x1b[0m\nDone in 12.3 s\n"}},
 	{"accuracy", 91.34, {"accuracy: 91,34 %\nDone in 12.3 s\n"}},
@@ -86,6 +85,8 @@ static const struct example CERTAIN[] = {
 	/* Dicts and JSON. */
 	{"acc", 0.9, {"acc 0.5\nacc 0.7\n{\"acc\": 0.9}\n"}},
 	{"eval/loss", 0.31, {TRAINER}},
+	{"weights/loss", 2, {"{\"weights\": {\"loss\": 2}, \"val_loss\": 0.9}\n"}},
+	{"all/mAP50", 0.605, {ULTRALYTICS}},
 	{"map", 0.6, {"{'classes': tensor(0, dtype=torch.int32),\n 'map': tensor(0.6000),\n 'map_50': tensor(1.),\n 'map_large': tensor(-1.)}\n"}},
 	{"accuracy", 0.9134, {"{\"accuracy\":0.9134,\"classes\":{\"cat\":{\"accuracy\":0.5}},\"accuracy_stderr\":0.004}"}},
 	{"metrics/mAP50-95(B)", 0.446, {"{'metrics/mAP50(B)': np.float64(0.605), 'metrics/mAP50-95(B)': np.float64(0.446), 'fitness': 0.46}\n"}},
@@ -171,6 +172,9 @@ static const struct example AMBIGUOUS[] = {
 	{"acc", 0.9, {"acc: 0.9 ± 0.1, 0.8 ± 0.1\n"}},
 	{"acc", 0.9, {"acc,0.9,0.8\n"}},
 	{"loss", 2, {"Config(loss=2, n=8)\n0.3\n"}},
+	{"acc", 0.9134, {"0.9134\n", "acc: 0.5\n"}},
+	{"loss", 2, {"{\"weights\": {\"loss\": 2}, \"val_loss\": 0.9}\n"}},
+	{"loss", 2, {"{'eval': {'eval_loss': 0.9}, 'config': {'loss': 2}}\n"}},
 };
 
 static const struct example UNLABELLED[] = {
@@ -218,41 +222,46 @@ static struct printed_metric find(const struct example *example, bool is_only)
 	return found;
 }
 
-static void expect(const struct example *example, enum metric_certainty certainty)
+static void expect_none(const struct example *example)
 {
 	const struct printed_metric found = find(example, true);
 
-	ck_assert_msg(found.certainty == certainty && (isnan(example->value) ? isnan(found.value) : found.value == example->value),
+	ck_assert_msg(found.certainty != METRIC_CERTAIN && found.certainty != METRIC_MISSING && isnan(found.value),
 	              "%s is %g with certainty %d in: %.300s", example->name, found.value, found.certainty, example->texts[0]);
 }
 
 START_TEST(the_value_beside_the_name_is_taken)
 {
-	expect(&CERTAIN[_i], METRIC_CERTAIN);
+	const struct example *example = &CERTAIN[_i];
+	const struct printed_metric found = find(example, true);
+
+	ck_assert_msg(found.certainty == METRIC_CERTAIN && (isnan(example->value) ? isnan(found.value) : found.value == example->value),
+	              "%s is %g with certainty %d in: %.300s", example->name, found.value, found.certainty, example->texts[0]);
 }
 END_TEST
 
-START_TEST(several_values_or_a_longer_label_make_a_guess)
+START_TEST(several_values_or_a_longer_label_give_no_value)
 {
-	expect(&AMBIGUOUS[_i], METRIC_AMBIGUOUS);
+	expect_none(&AMBIGUOUS[_i]);
+	ck_assert_int_eq(find(&AMBIGUOUS[_i], true).certainty, METRIC_AMBIGUOUS);
 }
 END_TEST
 
-START_TEST(a_number_without_the_name_is_a_guess_unless_it_stands_alone)
+START_TEST(a_number_without_the_name_counts_only_if_it_stands_alone)
 {
-	expect(&UNLABELLED[_i], METRIC_UNLABELLED);
+	expect_none(&UNLABELLED[_i]);
 }
 END_TEST
 
 START_TEST(the_value_of_another_key_is_never_taken)
 {
-	expect(&OTHER_KEYS[_i], METRIC_OTHER_KEYS);
+	expect_none(&OTHER_KEYS[_i]);
 }
 END_TEST
 
 START_TEST(a_number_without_a_label_is_none_of_several_metrics)
 {
-	ck_assert_int_eq(find(&(struct example){"acc", 0, {"loss: 0.3\n"}}, false).certainty, METRIC_MISSING);
+	ck_assert_int_eq(find(&(struct example){"acc", 0, {"0.3\n"}}, false).certainty, METRIC_UNNAMED);
 	ck_assert_int_eq(find(&(struct example){"acc", 0, {"top1 on 'cuda:0'\n", "warning 7\n"}}, true).certainty, METRIC_MISSING);
 }
 END_TEST
@@ -265,7 +274,7 @@ START_TEST(any_beginning_and_any_end_of_an_output_can_be_read)
 			char *head = strndup(CERTAIN[i].texts[0], cut);
 			const struct printed_metric found = find(&(struct example){CERTAIN[i].name, 0, {head, CERTAIN[i].texts[0] + cut}}, true);
 
-			ck_assert((found.certainty <= METRIC_OTHER_KEYS) == (found.line == NULL));
+			ck_assert((found.certainty <= METRIC_UNNAMED) == (found.line == NULL));
 			free(head);
 		}
 	}
@@ -277,8 +286,8 @@ int main(void)
 	TCase *all = tcase_create("printed metrics");
 
 	tcase_add_loop_test(all, the_value_beside_the_name_is_taken, 0, sizeof CERTAIN / sizeof CERTAIN[0]);
-	tcase_add_loop_test(all, several_values_or_a_longer_label_make_a_guess, 0, sizeof AMBIGUOUS / sizeof AMBIGUOUS[0]);
-	tcase_add_loop_test(all, a_number_without_the_name_is_a_guess_unless_it_stands_alone, 0, sizeof UNLABELLED / sizeof UNLABELLED[0]);
+	tcase_add_loop_test(all, several_values_or_a_longer_label_give_no_value, 0, sizeof AMBIGUOUS / sizeof AMBIGUOUS[0]);
+	tcase_add_loop_test(all, a_number_without_the_name_counts_only_if_it_stands_alone, 0, sizeof UNLABELLED / sizeof UNLABELLED[0]);
 	tcase_add_loop_test(all, the_value_of_another_key_is_never_taken, 0, sizeof OTHER_KEYS / sizeof OTHER_KEYS[0]);
 	tcase_add_test(all, a_number_without_a_label_is_none_of_several_metrics);
 	tcase_add_test(all, any_beginning_and_any_end_of_an_output_can_be_read);

@@ -4,6 +4,7 @@
 #include "client/files/file_layout.h"
 
 #include "proto/format/image.h"
+#include "proto/format/own_names.h"
 #include "proto/format/safetensors_write.h"
 #include "proto/util/sentence.h"
 
@@ -91,7 +92,7 @@ static int header_prepare(struct file_layout *layout, const struct safetensors *
 	return code;
 }
 
-int file_layout_create_with(const struct safetensors *image, enum dtype dtype, const bool *chosen,
+static int file_layout_create_with(const struct safetensors *image, enum dtype dtype, const bool *chosen,
                             const struct safetensors_metadata *metadata, uint32_t metadata_count, struct file_layout **ret_layout,
                             struct reason *reason)
 {
@@ -129,6 +130,31 @@ int file_layout_create(const struct safetensors *image, enum dtype dtype, const 
 			metadata[count++] = image->metadata[i];
 	code = file_layout_create_with(image, dtype, chosen, metadata, count, ret_layout, reason);
 	free(metadata);
+	return code;
+}
+
+int file_layout_create_own(const struct safetensors *image, enum dtype dtype, const struct safetensors_metadata *metadata,
+                           uint32_t metadata_count, struct file_layout **ret_layout, struct reason *reason)
+{
+	json_t *names = own_names_read(image), *texts = json_array();
+	struct safetensors own = *image;
+	int code;
+
+	own.entries = calloc((size_t)image->entry_count + 1, sizeof(*own.entries));
+	code = own.entries && texts ? 0 : -ENOMEM;
+	for (uint32_t i = 0; i < image->entry_count && !code; i++) {
+		own.entries[i] = image->entries[i];
+		if (!names)
+			continue;
+		code = json_array_append_new(texts, json_string_nocheck(own_name_of(names, own.entries[i].name).text)) ? -ENOMEM : 0;
+		own.entries[i].name = (char *)(uintptr_t)json_string_value(json_array_get(texts, i));
+	}
+	if (!code)
+		code = metadata ? file_layout_create_with(&own, dtype, NULL, metadata, metadata_count, ret_layout, reason)
+		                : file_layout_create(&own, dtype, NULL, ret_layout, reason);
+	free(own.entries);
+	json_decref(texts);
+	json_decref(names);
 	return code;
 }
 

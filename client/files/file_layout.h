@@ -35,9 +35,8 @@ struct file_layout {
  */
 int file_layout_create(const struct safetensors *image, enum dtype dtype, const bool *chosen, struct file_layout **ret_layout,
                        struct reason *reason);
-/* As file_layout_create, with these metadata in place of the image's. */
-int file_layout_create_with(const struct safetensors *image, enum dtype dtype, const bool *chosen,
-                            const struct safetensors_metadata *metadata, uint32_t metadata_count, struct file_layout **ret_layout,
-                            struct reason *reason);
+/* As file_layout_create, for a file with all tensors under the model's own names. metadata: NULL for the image's. */
+int file_layout_create_own(const struct safetensors *image, enum dtype dtype, const struct safetensors_metadata *metadata,
+                           uint32_t metadata_count, struct file_layout **ret_layout, struct reason *reason);
 
 void file_layout_destroy(struct file_layout *layout);

@@ -431,7 +431,7 @@ static int blender_prepare(struct blender *blender, struct reason *reason)
 	if (code == 0)
 		code = blend_metadata_create(blender->contents, blend->metadata, blend->metadata_count, &metadata, &metadata_count);
 	if (code == 0)
-		code = file_layout_create_with(blender->contents, blend->dtype, NULL, metadata, metadata_count, &blender->layout, reason);
+		code = file_layout_create_own(blender->contents, blend->dtype, metadata, metadata_count, &blender->layout, reason);
 	free(metadata);
 	if (code == 0)
 		total_count(blender);

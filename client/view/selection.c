@@ -3,6 +3,7 @@
  */
 #include "client/view/selection.h"
 
+#include "proto/format/own_names.h"
 #include "proto/schedule/profile.h"
 #include "proto/util/name.h"
 #include "proto/util/nearest.h"
@@ -78,7 +79,7 @@ static int text_unknown(const struct safetensors *tensors, const char *text, con
 /* Marks the tensors that a text names or matches. Returns whether there is one. */
 static bool text_choose(const struct safetensors *tensors, const char *text, bool *chosen)
 {
-	const struct safetensors_entry *entry = safetensors_find(tensors, text);
+	const struct safetensors_entry *entry = own_names_find(tensors, NULL, text);
 	bool is_any = false;
 
 	if (entry) {

@@ -70,6 +70,9 @@ static const struct other_kind {
 	{"\x28\xb5\x2f\xfd", "compressed: 'unzstd' unpacks it"},
 	{"\x89HDF", "an HDF5 file, probably from Keras: save the weights as safetensors first"},
 	{"GGUF", "a GGUF file"},
+	{"\x93NUMPY", "one of NumPy's arrays"},
+	{"\xfd" "7zXZ", "compressed: 'unxz' unpacks it"},
+	{"BZh", "compressed: 'bunzip2' unpacks it"},
 	{"PK\3\4", "a zip archive, probably from torch.save" AS_SAFETENSORS},
 	{"\x80\2", "a pickle, probably from torch.save" AS_SAFETENSORS},
 	{"\x80\3", "a pickle" AS_SAFETENSORS},
@@ -96,8 +99,8 @@ int safetensors_header_bytes(const uint8_t first[8], uint64_t file_bytes, uint64
 		return reason_set(reason, STATUS_ECORRUPT, "it is not a safetensors file but %s", other_kind(first));
 	if (bytes > HEADER_BYTES_MAX)
 		return reason_set(reason, STATUS_ECORRUPT,
-		                  "the file is damaged or not safetensors: the header claims %" PRIu64 " bytes, at "
-		                  "most %d are allowed; download or save it again",
+		                  "it is not a safetensors file, whose header would have %" PRIu64 " bytes where at most %d are "
+		                  "allowed. If it has another format, such as ONNX, save its weights as safetensors",
 		                  bytes,
 		                  HEADER_BYTES_MAX);
 	if (file_bytes < SIZE_BYTES || bytes > file_bytes - SIZE_BYTES)

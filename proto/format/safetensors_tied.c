@@ -1,6 +1,7 @@
 /*
  * Reads the names out of the attributes, which are JSON in the metadata. See safetensors_tied.h.
  */
+#include "proto/format/own_names.h"
 #include "proto/format/safetensors_tied.h"
 
 #include "proto/format/json_member.h"
@@ -18,6 +19,7 @@ struct names {
 	uint32_t count;
 	uint64_t capacity;
 	struct safetensors_entry *entries; /* owned, as are their names */
+	const json_t *own; /* the attribute emad.names, or NULL */
 };
 
 static int name_add(struct names *names, const char *name, const struct safetensors_entry *tensor)
@@ -39,7 +41,8 @@ static int name_add(struct names *names, const char *name, const struct safetens
 /* Leaves out names that another tensor has, or that none may have. */
 static int tie(const struct safetensors *safetensors, const char *name, const struct safetensors_entry *tensor, struct names *names)
 {
-	if (safetensors_find(safetensors, name) || tensor_name_check(name, strlen(name), NULL) != 0 ||
+	if (safetensors_find(safetensors, own_name_of(names->own, name).text) || safetensors_find(safetensors, name) ||
+	    tensor_name_check(name, strlen(name), NULL) != 0 ||
 	    safetensors->entry_count + names->count >= TENSOR_COUNT_MAX)
 		return 0;
 	return name_add(names, name, tensor);
@@ -119,6 +122,7 @@ int safetensors_tie(struct safetensors *safetensors)
 	if (!safetensors_has_tied(safetensors))
 		return 0;
 	code = json_text_parse_optional(safetensors_metadata_get(safetensors, "emad.attributes"), &attributes);
+	names.own = json_object_get(attributes, "emad.names");
 	if (code == 0)
 		code = names_read(json_object_get(attributes, "emad.tied"), safetensors, &names);
 	json_decref(attributes);

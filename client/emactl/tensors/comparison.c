@@ -3,6 +3,7 @@
  */
 #include "client/emactl/tensors/comparison.h"
 
+#include "proto/format/own_names.h"
 #include "proto/wire/status.h"
 
 #include <errno.h>
@@ -20,24 +21,28 @@ int comparison_pair(struct comparison *comparison)
 {
 	const struct safetensors *a = comparison->a.contents, *b = comparison->b.contents;
 	struct pair *pair = calloc((size_t)a->entry_count + b->entry_count + 1, sizeof(*pair));
+	json_t *names;
 
 	if (!pair)
 		return -ENOMEM;
+	names = own_names_read(a);
+	names = names ? names : own_names_read(b);
 	comparison->pairs = pair;
 	for (uint32_t i = 0; i < a->entry_count; i++, pair++) {
 		pair->a = &a->entries[i];
-		pair->b = safetensors_find(b, pair->a->name);
+		pair->b = own_names_find(b, names, pair->a->name);
 		pair->is_comparable = pair->b && shapes_equal(pair->a, pair->b);
 		comparison->compared_count += pair->is_comparable;
 		comparison->only_a_count += !pair->b;
 		comparison->reshaped_count += pair->b && !pair->is_comparable;
 	}
 	for (uint32_t i = 0; i < b->entry_count; i++) {
-		if (safetensors_find(a, b->entries[i].name))
+		if (own_names_find(a, names, b->entries[i].name))
 			continue;
 		(pair++)->b = &b->entries[i];
 		comparison->only_b_count++;
 	}
+	json_decref(names);
 	comparison->pair_count = (uint32_t)(pair - comparison->pairs);
 	return 0;
 }

@@ -7,6 +7,7 @@
 #include "client/emactl/terminal/table.h"
 #include "client/emactl/terminal/transfer.h"
 #include "client/view/view.h"
+#include "proto/format/own_names.h"
 #include "proto/util/name.h"
 #include "proto/util/nearest.h"
 #include "proto/util/sentence.h"
@@ -200,7 +201,7 @@ const struct safetensors_entry *model_or_file_find(const struct emactl *emactl, 
                                                    int *ret_status)
 {
 	const struct safetensors *contents = operand->contents;
-	const struct safetensors_entry *entry = safetensors_find(contents, name);
+	const struct safetensors_entry *entry = own_names_find(contents, NULL, name);
 	const char **names, *nearest = NULL;
 
 	if (entry)

@@ -26,11 +26,12 @@ import weakref
 from collections import OrderedDict
 from collections.abc import Mapping
 from ctypes import CDLL, addressof, byref, c_char_p, c_ubyte, c_uint64, c_void_p
-from typing import Any, Callable, Dict, Iterator, List, NamedTuple, Optional, Tuple, TypeVar
+from typing import Any, Callable, Collection, Dict, Iterator, List, NamedTuple, Optional, Tuple, TypeVar
 
 from . import _library, _scores
 from ._base.abi import EMAD_EREVOKED, CElements, CViewInfo, CViewOptions, CViewTensor
 from ._push.arguments import step_number
+from ._base.own_names import NAMES, own_name
 from ._base.closing import close_unless_program_ends
 from ._connection import Connection, link_of, wait_in_slices
 from ._errors import ClosedError, CorruptError, ManifestError, RevokedError
@@ -108,6 +109,9 @@ class View(Mapping):
     dtype: the safetensors name of the dtype that was asked for, or None. Tensors that are stored in another one
     are then converted on each access, into private copies, which are checked already; integers stay as they are.
     """
+
+    _has_own_names = True  # The view of a shard has the stored names, by which the shards are joined.
+    _by_own_name: Optional[Dict[str, str]] = None
 
     __hash__ = object.__hash__
     __eq__ = object.__eq__  # that of Mapping would compare arrays
@@ -249,7 +253,7 @@ class View(Mapping):
         """
         from ._ranks.shard_values import load
 
-        load(self, self._values, module, strict, self.image_metadata)
+        load(self._stored_names(), self._values, module, strict, self.image_metadata)
         self.check()
 
     def score(self, scores: Any = None, *, lower: _scores.Lower = None, **named: Any) -> None:
@@ -304,10 +308,23 @@ class View(Mapping):
         return self._json("emad.history", [])
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._tensors())
+        stored = self._stored_names()
+        names = self._json("emad.attributes", {}).get(NAMES) if self._has_own_names else None
+        return (own_name(names, name) for name in stored) if names else iter(stored)
+
+    def _stored_names(self) -> Collection[str]:
+        return self._tensors()
+
+    def _stored_name(self, name: Any) -> Any:
+        """The name under which a tensor is stored, if it is in a layer called "module"."""
+        if not (isinstance(name, str) and "module." in name and self._has_own_names):
+            return name
+        if self._by_own_name is None:
+            self._by_own_name = dict(zip(self, self._stored_names()))
+        return self._by_own_name.get(name, name)
 
     def __contains__(self, name: object) -> bool:
-        return name in self._tensors() if self._handle is None else self._find(name) is not None
+        return self._stored_name(name) in self._tensors() if self._handle is None else self._find(name) is not None
 
     def __len__(self) -> int:
         with self._lock:
@@ -346,6 +363,7 @@ class View(Mapping):
 
     def _find(self, name: object) -> Optional[_Entry]:
         self._refuse_part()
+        name = self._stored_name(name)
         entry = (self._found if self._entries is None else self._entries).get(name)  # type: ignore[call-overload]
         if entry is not None or self._entries is not None or not isinstance(name, str):
             return entry
@@ -499,7 +517,8 @@ def open_view(
         with reported(library):
             _library.check(opening(milliseconds(timeout)))
     view = View(client, model, profile, handle, served, tensors is not None)
-    view._may_be_part = part  # noqa: SLF001  # this is the factory of View, whose constructor is public API
+    # This is the factory of View, whose constructor is public API.
+    view._may_be_part, view._has_own_names = part, not part  # noqa: SLF001
     warnings = library.emad_view_warning(handle).decode().splitlines()
     link_of(client).remember(view)  # From here on, Client.close() in another thread may free the handle.
     for text in warnings:

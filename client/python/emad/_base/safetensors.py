@@ -6,6 +6,8 @@ import json
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
+from .own_names import NAMES, own_name
+
 SIZE_BYTES = 8
 _ALIGNMENT = 8
 _METADATA = b'"__metadata__":'
@@ -24,7 +26,7 @@ LACKS = "emad.lacks"
 Its value gives their number and the name of the first one, such as {"count": 3, "first": "head.weight"}.
 """
 
-OWN_ATTRIBUTES = frozenset((TIED, SAVED_AS, LACKS))
+OWN_ATTRIBUTES = frozenset((TIED, SAVED_AS, LACKS, NAMES))
 
 
 def header_size(first: Any) -> int:
@@ -42,15 +44,19 @@ def add_tied(tensors: dict[str, Any], metadata: Mapping[str, str]) -> None:
     """Adds the aliases of tied tensors, as listed in the metadata, to `tensors`."""
     attributes = metadata.get("emad.attributes", "")
     if f'"{TIED}"' in attributes:
-        own = dict(tensors)
-        for name, known in json.loads(attributes).get(TIED, {}).items():
+        own, found = dict(tensors), json.loads(attributes)
+        aliases: dict[str, Any] = {}
+        for name, known in found.get(TIED, {}).items():
             if known in own:
-                tensors.setdefault(name, own[known])
+                aliases.setdefault(name, own[known])
             # Names that end in "." stand for whole modules. For example, {"decoder.": "encoder."} makes every
             # "decoder.X" an alias of the stored tensor "encoder.X".
             elif name.endswith(".") and known.endswith("."):
                 for tensor in filter(lambda one: one.startswith(known), own):
-                    tensors.setdefault(name + tensor[len(known) :], own[tensor])
+                    aliases.setdefault(name + tensor[len(known) :], own[tensor])
+        for name, tensor in aliases.items():
+            if own_name(found.get(NAMES, {}), name) not in own:  # An exported file has it under that name.
+                tensors.setdefault(name, tensor)
 
 
 def metadata_of(text: memoryview) -> dict[str, str]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from .._errors import ClosedError
@@ -81,11 +81,11 @@ class NodesView(View):
         """The safetensors metadata of the first node's shard."""
         return self._opened()[0].image_metadata
 
-    def __iter__(self) -> Iterator[str]:
-        return iter(self._boxes)
+    def _stored_names(self) -> Collection[str]:
+        return self._boxes
 
     def __contains__(self, name: object) -> bool:
-        return name in self._boxes
+        return self._stored_name(name) in self._boxes
 
     def __len__(self) -> int:
         return len(self._boxes)
@@ -108,6 +108,6 @@ class NodesView(View):
 
     def _boxes_of(self, name: str) -> list[tuple[int, str, NodeBox]]:
         try:
-            return self._boxes[name]
+            return self._boxes[self._stored_name(name)]
         except KeyError:
             raise KeyError(f"'{self.model}' holds no tensor '{name}'") from None

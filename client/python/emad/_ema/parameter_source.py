@@ -12,6 +12,7 @@ from typing import Any
 
 import torch
 
+from .._base.own_names import NAMES
 from .._base.safetensors import LACKS
 from .._device import upload
 from .._errors import ManifestError
@@ -95,7 +96,7 @@ class ParameterSource(WeightSource):
         self.adopt(lambda: None)
 
     def attributes(self) -> dict[str, Any]:
-        return {LACKS: self.lacks} if self.lacks else {}
+        return {key: value for key, value in {LACKS: self.lacks, NAMES: self.own_names}.items() if value}
 
     @contextlib.contextmanager
     def holding(self, parameters: Sequence[torch.Tensor]) -> Iterator[None]:

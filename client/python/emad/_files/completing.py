@@ -13,7 +13,7 @@ import torch
 
 from .._base.safetensors import header_bytes
 from .._device.pieces import to_cpu
-from .._models.modules import AsReal, Places, canonical_name, is_unreadable
+from .._models.modules import AsReal, Places, by_canonical_names, canonical_name, is_unreadable
 from .._models.saving import as_model_saves, has_own_way, is_dense
 from .._tensors import describe
 from .._warn import ModelWarning, warn
@@ -64,6 +64,7 @@ def completed_file(path: str | os.PathLike[str], found: Places, tied_once: bool)
 
 def _values_of(found: Places, tensors: Mapping[str, torch.Tensor]) -> OrderedDict[str, Any]:
     values: OrderedDict[str, Any] = OrderedDict()
+    tensors = by_canonical_names(tensors)
     for place in Places(found.module).all:
         value = tensors.get(canonical_name(place.name))
         if value is not None:

@@ -44,7 +44,7 @@ class Loaded:
     """An average that was made elsewhere."""
 
     tensors: Dict[str, torch.Tensor]
-    """By canonical names. Where the state has a list of parameters and no module told their names, param.0, ..."""
+    """By the model's own names, without wrappers. Where the state has a list of parameters and no module told their names, param.0, ..."""
     kind: str
     """The layout in which it was found, such as "averaged-model"."""
     updates: Optional[int] = None
@@ -59,6 +59,12 @@ class Loaded:
     """How far the schedule has come, where the state tells: their sum where snapshots had weights."""
     assumed: Optional[str] = field(default=None, compare=False)
     """The schedule that was taken because the state tells none: the default of the library's class, as for YOLO."""
+    profile: Optional[str] = field(default=None, compare=False)
+    """The EMA's name in a file that emad wrote."""
+    rules: Optional[str] = field(default=None, compare=False)
+    """Its rules for single tensors, such as "copy=*.running_mean"."""
+    attributes: Mapping[str, Any] = field(default_factory=dict, compare=False)
+    """Its run's attributes."""
 
     @property
     def is_schedule_assumed(self) -> bool:

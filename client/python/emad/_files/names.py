@@ -9,9 +9,11 @@ from typing import Any
 
 import torch
 
-from .._models.modules import WRAPPER_PARTS, canonical_name
+from .._base.own_names import WRAPPER_PARTS, canonical_name, without_wrappers
 
 LIT_EMA = "model_ema."  # The key prefix of latent-diffusion's LitEma.
+
+_DEPTH_MAX = 8
 
 # Matches "ema" as a whole word between dots or underscores.
 _MARK = re.compile(r"(?<![^._])ema(?![^._])", re.IGNORECASE)
@@ -129,3 +131,31 @@ def prefix_of_weights(shapes: Mapping[str, Any], average: Mapping[str, torch.Ten
 def have_shapes(shapes: Mapping[str, Any], average: Mapping[str, torch.Tensor]) -> bool:
     """Returns whether each EMA tensor can be paired with an entry of the same shape, ignoring names."""
     return not Counter(value.shape for value in average.values()) - Counter(shapes.values())
+
+
+def keys_by_address(state: Any, depth: int = 0) -> Iterator[tuple[int, str]]:
+    """Yields the address and the key of each tensor in nested dicts whose key has a part "module"."""
+    for key, value in state.items() if isinstance(state, Mapping) and depth < _DEPTH_MAX else ():
+        if not isinstance(value, torch.Tensor):
+            yield from keys_by_address(value, depth + 1)
+        elif "module." in str(key) and (address := _address_of(value)):
+            yield address, key
+
+
+def _address_of(tensor: torch.Tensor) -> int:
+    return tensor.data_ptr() if type(tensor) in (torch.Tensor, torch.nn.Parameter) and not tensor.is_sparse else 0
+
+
+def as_in_file(tensors: Mapping[str, torch.Tensor], keys: Iterable[tuple[int, str]]) -> dict[str, torch.Tensor]:
+    """Gives tensors with canonical names the parts "module" back that their `keys` have, except those of wrappers."""
+    endings: dict[tuple[int, str], str] = {}
+    for address, key in keys:
+        parts = key.split(".")
+        for ending in (".".join(parts[begin:]) for begin in reversed(range(len(parts)))):
+            endings[address, canonical_name(ending)] = ending
+    if not endings:
+        return dict(tensors)
+    # canonical_names() has told tensors apart by "module_".
+    plain = (canonical_name(re.sub(r"(?<![^.])module_(?=\.)", "module", name)) for name in tensors)
+    names = (endings.get((_address_of(one), key), name) for key, (name, one) in zip(plain, tensors.items()))
+    return dict(zip(without_wrappers(names), tensors.values()))

@@ -1,0 +1,124 @@
+"""Layers that are called "module" keep that name on every way out of an EMA, and only real wrappers are dropped."""
+
+import random
+import sys
+from collections import OrderedDict
+
+import emad
+import emad.migrate
+import emad.torch
+import pytest
+import torch
+from emad._base import own_names
+from emad._files.torch_files import map_safetensors
+from emad._models.modules import canonical_names
+from torch import nn
+
+safetensors = pytest.importorskip("safetensors.torch")
+
+
+def holder(**children):
+    return nn.Sequential(OrderedDict(children))
+
+
+def linear():
+    return nn.Linear(2, 2)
+
+
+def tied():
+    model = holder(embed=linear(), block=holder(module=linear()))
+    model.block.module.weight = model.embed.weight
+    return model
+
+
+MODELS = {
+    "residual": lambda: nn.Sequential(holder(module=linear(), norm=nn.LayerNorm(2)), holder(module=linear()), linear()),
+    "nested": lambda: holder(a=holder(module=holder(module=linear(), b=linear())), c=linear()),
+    "top": lambda: holder(module=holder(body=linear()), head=linear()),
+    "clash": lambda: holder(module=holder(fc=linear()), fc=linear()),
+    "tied": tied,
+}
+
+
+def assert_is_state(found, model):
+    torch.testing.assert_close(dict(found), dict(model.state_dict()), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("kind", MODELS)
+def test_readers_get_the_models_own_names(daemon, client, name, run, tmp_path, kind):
+    model = MODELS[kind]()
+    with emad.torch.ModelEMA(nn.DataParallel(model), name=name, url=daemon.url, schedule="raw") as ema:
+        ema.update(model)
+        ema.save(tmp_path / "saved.safetensors")
+    with client.view(name) as view:
+        assert_is_state(view.state_dict(), model)
+        assert_is_state({key: torch.tensor(view[key]) for key in view}, model)
+        assert view.attributes == {}
+        other = MODELS[kind]()
+        view.load_into(other)
+        assert_is_state(other.state_dict(), model)
+        assert_is_state(emad.migrate.export(view, "state-dict"), model)
+    base = tmp_path / "base"
+    base.mkdir()
+    safetensors.save_file({key: one + 1 for key, one in model.state_dict().items()}, base / "model.safetensors")
+    for arguments in (["-o", "file.safetensors"], ["--like", base, "-o", "like"]):
+        assert run("export", name, *arguments, cwd=tmp_path).returncode == 0
+    emad.merge([tmp_path / "file.safetensors"] * 2, tmp_path / "merged.safetensors")
+    for file in ("saved.safetensors", "file.safetensors", "like/model.safetensors", "merged.safetensors"):
+        assert_is_state(safetensors.load_file(tmp_path / file), model)
+        assert_is_state(map_safetensors(tmp_path / file)[0], model)
+        assert_is_state(emad.migrate.load(tmp_path / file).tensors, model)
+    assert run("diff", name, tmp_path / "file.safetensors").returncode == 0
+    assert all(run("get", name, key).returncode == 0 for key in model.state_dict())
+
+
+@pytest.mark.parametrize("kind", ["residual", "top"])
+def test_lists_of_parameters_and_plain_trainers_keep_the_names(daemon, client, name, kind):
+    model = MODELS[kind]()
+    ema = emad.torch.ExponentialMovingAverage(model.parameters(), 0.0, module=model, name=name, url=daemon.url)
+    ema.update()
+    ema.close()
+    wrapped = nn.DataParallel(model).state_dict()
+    with client.trainer(f"{name}-plain", wrapped, profiles={"ema": "raw"}) as trainer:
+        trainer.push(1, wrapped, wait=True)
+    for run in (name, f"{name}-plain"):
+        with client.view(run) as view:
+            assert_is_state(view.state_dict(), model)
+
+
+def test_a_wrapper_inside_the_model_is_dropped(daemon, client, name):
+    inner = holder(module=linear())
+    model = holder(net=nn.DataParallel(inner))
+    with emad.torch.ModelEMA(model, name=name, url=daemon.url, schedule="raw") as ema:
+        ema.update(model)
+    with client.view(name) as view:
+        assert_is_state(view.state_dict(), holder(net=inner))
+
+
+@pytest.mark.parametrize("kind", MODELS)
+@pytest.mark.parametrize("way", ["start", pytest.param("emactl", marks=pytest.mark.long)])
+def test_an_import_keeps_the_names_and_is_continued(daemon, client, name, run, tmp_path, kind, way):
+    model, path = MODELS[kind](), tmp_path / "swa.pt"
+    averaged = torch.optim.swa_utils.AveragedModel(nn.DataParallel(model))
+    averaged.update_parameters(nn.DataParallel(model))
+    torch.save(averaged.state_dict(), path)
+    if way == "start":
+        emad.migrate.start(client, name, emad.migrate.load(path), "ema=swa")
+    else:
+        assert run("import", name, path, "--profile", "ema=swa", EMAD_PYTHON=sys.executable).returncode == 0
+    with client.view(name) as view:
+        assert_is_state(view.state_dict(), model)
+    with emad.torch.ModelEMA(model, name=name, url=daemon.url, schedule="swa", resume="adapt") as ema:
+        ema.update(model)
+    with client.view(name) as view:
+        assert view.updates == 2
+        assert_is_state(view.state_dict(), model)
+
+
+@pytest.mark.parametrize("seed", range(50))
+def test_the_attribute_restores_random_names(seed):
+    choose = random.Random(seed)
+    names = {".".join([*choose.choices(["a", "b", "module"], k=choose.randrange(4)), "weight"]) for _ in range(8)}
+    own = {stored: name for name, stored in canonical_names(sorted(names)).items()}
+    attribute = own_names.as_attribute(own)
+    assert {stored: own_names.own_name(attribute, stored) for stored in own} == own

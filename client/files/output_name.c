@@ -33,17 +33,18 @@ bool output_name_is_torch(const char *path)
 
 int output_name_check(const char *path, struct reason *reason)
 {
-	static const char *const ENDINGS[] = {
-		"onnx", "gguf", "ggml",	 "npz",	     "npy",    "h5",  "hdf5", "keras", "msgpack", "pb",	 "tflite", "engine",
-		"pt2",	"pte",	"ptl",	 "mlmodel",  "jit",    "nemo", "mar", "zip",   "gz",	  "tgz", "bz2",	   "xz",
-		"zst",	"json", "pickle", "pdparams", "joblib", "torchscript", NULL};
+	static const char *const ENDINGS[] = {"onnx",   "gguf",        "ggml", "npz",    "npy",    "h5",     "hdf5",
+					      "keras",  "msgpack",     "pb",   "tflite", "engine", "pt2",    "pte",
+					      "ptl",    "mlmodel",     "jit",  "nemo",   "mar",    "zip",    "gz",
+					      "tgz",    "bz2",         "xz",   "zst",    "json",   "pickle", "pdparams",
+					      "joblib", "torchscript", NULL};
 	const char *ending = ending_among(path, ENDINGS), *name = input_file_name(path);
 
 	if (!ending)
 		return 0;
 	return reason_set(reason, STATUS_EARGUMENT,
-			  "emad does not write %s files: name the output %.*s.safetensors or %.*s.pt, and convert that", ending,
-			  (int)(ending - name), name, (int)(ending - name), name);
+			  "emad does not write %s files: name the output %.*s.safetensors or %.*s.pt, and convert that",
+			  ending, (int)(ending - name), name, (int)(ending - name), name);
 }
 
 struct output_staging output_name_staging(void)

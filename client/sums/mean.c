@@ -92,10 +92,11 @@ static int nonfinite_blame(const struct mean *mean, size_t element, struct reaso
 		if (code)
 			return code;
 		if (!isfinite(value_at(mean->terms[term].dtype, values, element)))
-			return reason_set(reason, STATUS_ECORRUPT,
-					  "%s: tensor '%.*s' holds NaN or infinity, so it cannot be averaged: omit that "
-					  "checkpoint",
-					  input_file_name(mean->terms[term].path), sentence_name_bytes(name), name);
+			return reason_set(
+				reason, STATUS_ECORRUPT,
+				"%s: tensor '%.*s' holds NaN or infinity, so it cannot be averaged: omit that "
+				"checkpoint",
+				input_file_name(mean->terms[term].path), sentence_name_bytes(name), name);
 	}
 	return too_large(mean, element, reason);
 }

@@ -34,8 +34,8 @@ struct mean {
 };
 
 /*
- * Floating-point values are added in float64, and rounded once. STATUS_ECORRUPT: a NaN or infinity that the terms do not
- * share. STATUS_ELIMIT: a mean that the dtype cannot hold. STATUS_EMANIFEST: quantized values differ. Or what `read`
- * returned.
+ * Floating-point values are added in float64, and rounded once. STATUS_ECORRUPT: a NaN or infinity that the terms do
+ * not share. STATUS_ELIMIT: a mean that the dtype cannot hold. STATUS_EMANIFEST: quantized values differ. Or what
+ * `read` returned.
  */
 int mean_compute(const struct mean *mean, void *result, struct reason *reason);

@@ -148,9 +148,10 @@ static int tensors_inspect(const char *path, struct emad_merge_tensor *tensors, 
 	}
 	json_decref(siblings);
 	if (vector)
-		warnings_add(warnings,
-			     "the model uses spectral_norm, whose vectors u and v must be recomputed after a merge: before "
-			     "you evaluate it, run 50 training batches through it in train() mode under torch.no_grad()");
+		warnings_add(
+			warnings,
+			"the model uses spectral_norm, whose vectors u and v must be recomputed after a merge: before "
+			"you evaluate it, run 50 training batches through it in train() mode under torch.no_grad()");
 	return 0;
 }
 

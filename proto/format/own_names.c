@@ -11,7 +11,8 @@
 json_t *own_names_read(const struct safetensors *contents)
 {
 	const char *text = safetensors_metadata_get(contents, "emad.attributes");
-	json_t *attributes = text && strstr(text, "\"emad.names\"") ? json_loads(text, JSON_DECODE_INT_AS_REAL, NULL) : NULL;
+	json_t *attributes =
+		text && strstr(text, "\"emad.names\"") ? json_loads(text, JSON_DECODE_INT_AS_REAL, NULL) : NULL;
 	json_t *names = json_incref(json_object_get(attributes, "emad.names"));
 
 	json_decref(attributes);
@@ -28,9 +29,11 @@ static struct own_name stored_name_of(const char *name, bool is_marked)
 		return stored;
 	if (!is_marked)
 		tensor_name_canonical(name, strlen(name), stored.text, sizeof(stored.text));
-	for (const char *part = name; is_marked && *part; part += strcspn(part, ".") + (part[strcspn(part, ".")] != '\0'))
-		used += (size_t)snprintf(stored.text + used, sizeof(stored.text) - used, "%s%.*s%s", part == name ? "" : ".",
-					 (int)strcspn(part, "."), part, strncmp(part, "module.", strlen("module.")) ? "" : "_");
+	for (const char *part = name; is_marked && *part;
+	     part += strcspn(part, ".") + (part[strcspn(part, ".")] != '\0'))
+		used += (size_t)snprintf(stored.text + used, sizeof(stored.text) - used, "%s%.*s%s",
+					 part == name ? "" : ".", (int)strcspn(part, "."), part,
+					 strncmp(part, "module.", strlen("module.")) ? "" : "_");
 	return stored;
 }
 
@@ -56,7 +59,8 @@ struct own_name own_name_of(const json_t *names, const char *stored)
 	return own;
 }
 
-const struct safetensors_entry *own_names_find(const struct safetensors *contents, const json_t *names, const char *name)
+const struct safetensors_entry *own_names_find(const struct safetensors *contents, const json_t *names,
+					       const char *name)
 {
 	const struct safetensors_entry *entry = safetensors_find(contents, name);
 

@@ -19,4 +19,5 @@ json_t *own_names_read(const struct safetensors *contents);
 struct own_name own_name_of(const json_t *names, const char *stored);
 
 /* As safetensors_find, but a stored name and the model's own name find each other. */
-const struct safetensors_entry *own_names_find(const struct safetensors *contents, const json_t *names, const char *name);
+const struct safetensors_entry *own_names_find(const struct safetensors *contents, const json_t *names,
+					       const char *name);

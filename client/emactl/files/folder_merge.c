@@ -107,7 +107,8 @@ static int files_hash(const char *path, bool is_whole, uint64_t *checksum, struc
 	int code = tree ? 0 : -errno;
 
 	for (FTSENT *entry; !code && (entry = fts_read(tree));) {
-		if (entry->fts_level > 0 && (!kept_files_is_of_model(entry->fts_name) || strcmp(entry->fts_name, "ema") == 0))
+		if (entry->fts_level > 0 &&
+		    (!kept_files_is_of_model(entry->fts_name) || strcmp(entry->fts_name, "ema") == 0))
 			fts_set(tree, entry, FTS_SKIP);
 		else if (entry->fts_info == FTS_F && name_ends(entry->fts_name, ".safetensors"))
 			code = merge_check_hash(entry->fts_path, is_whole, checksum, reason);

@@ -46,8 +46,8 @@ static bool is_weights(const char *path)
 /* Whether an entry of a directory is its model once more in another format, or an earlier checkpoint of the run. */
 static bool is_apart(const char *directory, const char *name, const char *path)
 {
-	static const char *const FORMATS[] = {"*.h5", "*.msgpack", "*.gguf", "*.onnx*", "*.ot", "*.tflite", "*.distcp",
-					      "*.mlpackage", "openvino*", "checkpoint-[0-9]*"};
+	static const char *const FORMATS[] = {"*.h5",     "*.msgpack", "*.gguf",      "*.onnx*",   "*.ot",
+					      "*.tflite", "*.distcp",  "*.mlpackage", "openvino*", "checkpoint-[0-9]*"};
 	static const char *const OLDER[][2] = {
 		{"pytorch_model[!_]*", "model.safetensors"},
 		{"pytorch_model[!_]*", "model.safetensors.index.json"},
@@ -178,10 +178,11 @@ static int file_merge(const struct place *place, struct reason *reason)
 	if (foreign_file_is_pickled(newest))
 		return pickles_merge(place, reason);
 	if (!name_ends(newest, ".safetensors"))
-		return reason_set(reason, STATUS_EMANIFEST,
-				  "%s differs between the checkpoints, and emactl cannot average its format: save it as "
-				  "safetensors or with torch.save, or move it away",
-				  input_file_name(newest));
+		return reason_set(
+			reason, STATUS_EMANIFEST,
+			"%s differs between the checkpoints, and emactl cannot average its format: save it as "
+			"safetensors or with torch.save, or move it away",
+			input_file_name(newest));
 	code = emad_merge((const char *const *)place->paths, place->count, output, &options, NULL);
 	return code ? reason_set(reason, code, "%s", emad_error_reason()) : 0;
 }
@@ -200,7 +201,8 @@ static int subdirectory_merge(const struct place *place, int depth, struct reaso
 	int code = 0;
 
 	if (fd < 0)
-		return reason_set(reason, -errno, "cannot create %s: %s", input_file_name(output), strerrordesc_np(errno));
+		return reason_set(reason, -errno, "cannot create %s: %s", input_file_name(output),
+				  strerrordesc_np(errno));
 	if (is_new)
 		code = kept_files_create(newest_of(place), false, &files, reason);
 	if (!code)
@@ -209,7 +211,8 @@ static int subdirectory_merge(const struct place *place, int depth, struct reaso
 	if (!code)
 		code = directory_merge(place, depth, reason);
 	if (!code && filesystem_sync_directory(fd) < 0)
-		code = reason_set(reason, -errno, "cannot write %s: %s", input_file_name(output), strerrordesc_np(errno));
+		code = reason_set(reason, -errno, "cannot write %s: %s", input_file_name(output),
+				  strerrordesc_np(errno));
 	close(fd);
 	rmdir(output);
 	return code;

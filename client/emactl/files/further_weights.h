@@ -1,6 +1,6 @@
 /*
- * Merges the weights that checkpoints have beside their model's safetensors files: heads and adapters in subdirectories,
- * and files of torch.save. Each is merged with the files of the same path in the other checkpoints.
+ * Merges the weights that checkpoints have beside their model's safetensors files: heads and adapters in
+ * subdirectories, and files of torch.save. Each is merged with the files of the same path in the other checkpoints.
  */
 #pragma once
 

@@ -4,7 +4,8 @@
 #include "client/emactl/files/like_option.h"
 
 int like_option_open(const struct emactl *emactl, const char *path,
-		     int (*open)(const char *, struct weights_folder **, struct reason *), struct weights_folder **ret_like)
+		     int (*open)(const char *, struct weights_folder **, struct reason *),
+		     struct weights_folder **ret_like)
 {
 	struct reason reason = {""};
 	int code;

@@ -20,10 +20,11 @@ static const double COSINE_MIN = 0.25;
 
 static int refuse(const char *const pair[2], const char *why, struct reason *reason)
 {
-	return reason_set(reason, STATUS_EMANIFEST,
-			  "the LoRA adapters in %s and %s %s, so the mean of their factors is not the mean of their models: "
-			  "merge them with PEFT's add_weighted_adapter()",
-			  input_file_name(pair[0]), input_file_name(pair[1]), why);
+	return reason_set(
+		reason, STATUS_EMANIFEST,
+		"the LoRA adapters in %s and %s %s, so the mean of their factors is not the mean of their models: "
+		"merge them with PEFT's add_weighted_adapter()",
+		input_file_name(pair[0]), input_file_name(pair[1]), why);
 }
 
 /* An older PEFT omits the settings that it lacks, and their defaults are all empty. */
@@ -65,7 +66,8 @@ struct products {
 	double mixed, squares[2];
 };
 
-static int products_add(struct adapter_file files[2], const char *name, struct products *products, struct reason *reason)
+static int products_add(struct adapter_file files[2], const char *name, struct products *products,
+			struct reason *reason)
 {
 	double values[2][SAMPLE_ELEMENTS] = {{0}}, raw[SAMPLE_ELEMENTS];
 
@@ -102,7 +104,8 @@ static int factors_check(const char *const pair[2], struct reason *reason)
 		if (access(files[i].path, F_OK) == 0)
 			code = input_file_begin_reading(files[i].path, &files[i].input, &files[i].contents, reason);
 	}
-	for (uint32_t i = 0; !code && files[0].contents && files[1].contents && i < files[0].contents->entry_count; i++) {
+	for (uint32_t i = 0; !code && files[0].contents && files[1].contents && i < files[0].contents->entry_count;
+	     i++) {
 		if (strstr(files[0].contents->entries[i].name, ".lora_A."))
 			code = products_add(files, files[0].contents->entries[i].name, &products, reason);
 	}

@@ -14,7 +14,7 @@ struct torch_merge {
 	const char *dtype;
 	const char *key;
 	bool may_lack_weights; /* files without any tensor give a copy of the last */
-	bool is_dry; /* A dry run checks everything but the tensors' values, and writes nothing. */
+	bool is_dry;           /* A dry run checks everything but the tensors' values, and writes nothing. */
 };
 
 /* Returns whether any path is a pickled file or a distributed checkpoint, so that the merge needs Python. */

@@ -54,7 +54,7 @@ struct printed_metric printed_metric_find(const char *output, const char *errors
 	const bool is_lone = is_only && numbers.line_count == 1 && numbers.value_line && !numbers.value.is_ambiguous;
 	const bool has_rival = !logged.is_ambiguous && logged.rank > LABEL_NONE && printed.rank > LABEL_NONE &&
 			       printed.rank < LABEL_KEY && printed.value != logged.value;
-	const bool has_lone_rival = is_only && numbers.value_line && best->rank < LABEL_KEY &&
+	const bool has_lone_rival = is_only && numbers.value_line && !numbers.value.is_integer && best->rank < LABEL_KEY &&
 				    islessgreater(numbers.value.value, best->value);
 
 	/* A progress bar shows running values, of which the lone number is the result. */

@@ -129,6 +129,7 @@ def publish(
     keep: int | None = None,
     whole_every: int | None = None,
     checksum: str | None = None,
+    skip: Iterable[str] = (),
     notify: Iterable[str] = (),
     notify_timeout: float | None = None,
     token_file: PathLike | None = None,
@@ -162,4 +163,5 @@ def publish(
     }  # fmt: skip
     command += [f"--{name}={value}" for name, value in options.items() if value is not None]
     command += [f"--notify={engine}" for engine in ([notify] if isinstance(notify, str) else notify)]
+    command += [f"--skip={pattern}" for pattern in ([skip] if isinstance(skip, str) else skip)]
     return Publisher(command)

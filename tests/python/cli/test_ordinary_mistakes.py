@@ -115,7 +115,7 @@ def test_tune_stops_at_the_first_output_without_its_key(run, tunable, tmp_path):
     command = """echo >>runs; echo '{"loss": 0.4, "accuracy": 0.9}'"""
     done = run("tune", tunable, "--score", "val_loss", "--exec", command, cwd=tmp_path)
     assert (done.returncode, done.stdout, (tmp_path / "runs").read_text()) == (1, "", "\n")
-    assert "keys that it printed: loss, accuracy" in done.stderr
+    assert "The keys are: loss, accuracy" in done.stderr
 
 
 def test_tune_recommends_nothing_if_all_trials_are_equal(client, run, tunable, tmp_path):

@@ -228,7 +228,7 @@ def test_another_average_begins_anew_although_its_steps_go_on(training, client, 
     client.rollback(name, 21)
     register()
     assert is_complete_at(30) and not is_complete_at(40)
-    training.state["more"] = numpy.ones(3, numpy.float32)
+    training.state["more"] = numpy.ones(3, numpy.int64)
     register(resume="adapt")
     assert is_complete_at(50) and not is_complete_at(60)
     register(resume="never")

@@ -502,7 +502,7 @@ def test_layers_that_are_called_as_averages_are_no_average():
 def test_a_layer_called_module_is_none_of_a_wrapper():
     state = {"w": torch.ones(2), "module.w": torch.zeros(2)}
     for own in (state, prefixed("module.", state)):  # saved in its wrapper
-        assert_same(emad.migrate.load(own).tensors, {"w": torch.ones(2), "module_.w": torch.zeros(2)})
+        assert_same(emad.migrate.load(own).tensors, state)
     with pytest.raises(
         emad.ManifestError, match=r"'w' and '_orig_mod\.w' of the state are both 'w'.*delete or rename one"
     ):
@@ -601,12 +601,13 @@ def test_the_average_in_a_checkpoint_s_folder_is_taken(tmp_path):
         ("custom_checkpoint_0.pkl", {"decay": 0.9, "shadow": list(AVERAGE.values())}),
     ],
 )  # fmt: skip
-def test_raw_weights_of_accelerate_are_not_taken_in_silence(tmp_path, caplog, file, state):
+def test_raw_weights_of_accelerate_are_not_taken_in_silence(tmp_path, file, state):
     safetensors = pytest.importorskip("safetensors.torch")
     safetensors.save_file(WEIGHTS, tmp_path / "model.safetensors")
     torch.save({}, tmp_path / "optimizer.bin")
-    assert_same(emad.migrate.load(tmp_path).tensors, WEIGHTS)
-    assert "its raw weights" in caplog.text
+    with pytest.raises(emad.ArgumentError, match="its raw weights.*model.safetensors"):
+        emad.migrate.load(tmp_path)
+    assert_same(emad.migrate.load(tmp_path / "model.safetensors").tensors, WEIGHTS)
     (safetensors.save_file if file.endswith("safetensors") else torch.save)(state, tmp_path / file)
     with pytest.raises(emad.ArgumentError, match="name one of") as refusal:
         emad.migrate.load(tmp_path)

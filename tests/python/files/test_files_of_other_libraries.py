@@ -215,7 +215,7 @@ def test_of_weights_and_average_in_one_file_one_is_taken(run, client, name, tmp_
     safetensors_numpy.save_file(layers, tmp_path / "layers.safetensors")
     run("import", name, tmp_path / "layers.safetensors", "--updates", 5, "--replace")
     with client.view(name) as view:
-        assert {key: array.tolist() for key, array in view.state_dict().items()} == {"w": [1] * 3, "module_.w": [0] * 3}
+        assert {key: array.tolist() for key, array in view.state_dict().items()} == {"w": [1] * 3, "module.w": [0] * 3}
     layers = {"w": np.ones(3, np.float32), "ema_gate.damping": np.ones(2, np.float32)}
     safetensors_numpy.save_file(layers, tmp_path / "gate.safetensors")
     run("import", name, tmp_path / "gate.safetensors", "--updates", 5, "--replace", EMAD_PYTHON="/nowhere/python3")

@@ -102,8 +102,9 @@ def test_an_export_drops_prefixes_and_names_what_the_folder_lacks(run, client, n
     state = {**like.state("net."), "net.extra": numpy.ones(3, numpy.float32)}
     with client.trainer(name, state, profiles={"ema": "constant:decay=0.5"}) as trainer:
         trainer.push(1, state, wait=True)
-        result = run("export", name, "--like", like.path, "-o", f"{tmp_path}/out/")
-    assert result.returncode == 0 and "lacks 1 tensor of the EMA" in result.stderr and "'net.extra'" in result.stderr
+        command = "export", name, "--like", like.path, "-o", f"{tmp_path}/out/"
+        assert run(*command).stderr.endswith("--skip net.extra\n")
+        assert run(*command, "--skip", "net.extra").returncode == 0
     assert tensors(tmp_path / "out") == tensors(like.path)
 
 
@@ -282,7 +283,7 @@ def test_an_adapter_gets_the_names_that_peft_saves(run, client, name, tmp_path):
             }
             assert found == expected
         result = run("export", name, "--like", tmp_path / "like", "-o", tmp_path / "never")
-        assert result.returncode == USAGE and "PEFT adapters 'style' and 'q'" in result.stderr
+        assert result.returncode == USAGE and ".style'" in result.stderr and ".q'" in result.stderr
 
 
 def test_the_default_adapter_needs_no_folder_of_its_name(run, client, name, tmp_path):

@@ -1,5 +1,6 @@
 """--like with the directory that a fine-tuning started from: what is copied, what is refused, and what is reported."""
 
+import functools
 import json
 import pickle
 import shutil
@@ -163,8 +164,10 @@ def test_other_copies_of_the_model_are_no_heads(base, export, tmp_path):
     for file in ("optimizer.pt", "ema/head.pt", "checkpoint-1/head.pt"):
         save(HEAD, tmp_path / "base" / file)
     (tmp_path / "base/checkpoint-1/trainer_state.json").write_text("{}")
-    values, done, written = export([*BODY, *HEAD, *under("teacher.", BODY[:2])])
-    assert done.returncode == 0 and HEAD[0] in done.stderr
+    values, done, written = export(
+        [*BODY, *HEAD, *under("teacher.", BODY[:2])], "--skip", "v_head", "--skip", "teacher"
+    )
+    assert done.returncode == 0, done.stderr
     assert [path.name for path in tmp_path.glob("out/*.safetensors")] == ["model.safetensors"]
     numpy.testing.assert_equal(written, dict(zip(BODY, values)))
 
@@ -226,11 +229,13 @@ def test_a_lora_run_needs_its_adapter_s_directory(base, export, frozen):
     assert done.returncode == USAGE and "adapter_config.json" in done.stderr
 
 
-def test_an_adapter_keeps_frozen_embeddings_and_names_what_it_lacks(base, export):
+def test_an_adapter_keeps_frozen_embeddings(base, export):
     filled = [name.replace(".default", "") for name in ADAPTER]
     before = base(["base_model.model.embed.weight", *filled], "adapter_model.safetensors")
-    values, done, written = export([*ADAPTER, "base_model.model.head.modules_to_save.default.weight"], "--json")
-    assert "head.modules_to_save" in json.loads(done.stdout)["warnings"][0]
+    values, done, written = export(
+        [*ADAPTER, "base_model.model.head.modules_to_save.default.weight"], "--skip", "*.head.*"
+    )
+    assert done.returncode == 0, done.stderr
     numpy.testing.assert_equal(written, {**before, **dict(zip(filled, values))})
 
 
@@ -251,27 +256,13 @@ def options_of(command, out, until):
     return [*following[command], f"--until-step={until}"] if command in following else ["-o", out]
 
 
-@pytest.mark.parametrize("is_json", [False, True])
-@pytest.mark.parametrize("command", ["export", "watch", "publish"])
-def test_a_new_head_is_named_with_the_way_out(base, run, client, name, tmp_path, command, is_json):
+def test_a_script_that_publishes_stops_at_a_new_head_unless_it_skips_it(base, daemon, client, name, tmp_path):
     base(BODY)
-    with client.trainer(name, values_of([*under("model.", BODY), "score.weight", "score.bias"], 1)):
-        done = run(
-            command, name, "--like", tmp_path / "base", *options_of(command, tmp_path / "out", 0), *["--json"] * is_json
-        )
-    warning = json.loads(done.stdout.splitlines()[0])["warnings"][0] if is_json else done.stderr
-    assert done.returncode == 0 and all(
-        word in warning for word in ("'score.weight'", "'score.bias'", "save_pretrained")
-    )
-
-
-def test_a_script_that_publishes_is_warned_of_a_new_head(base, daemon, client, name, tmp_path):
-    base(BODY)
-    with (
-        client.trainer(name, values_of([*BODY, "score.weight"], 1)),
-        pytest.warns(emad.EmadWarning, match="'score.weight'"),
-    ):
-        assert emad.publish(name, tmp_path / "base", tmp_path / "out", until_step=0, url=daemon.url).wait(WAIT_SECONDS)
+    publish = functools.partial(emad.publish, name, tmp_path / "base", tmp_path / "out", until_step=0, url=daemon.url)
+    with client.trainer(name, values_of([*BODY, "score.weight"], 1)):
+        with pytest.warns(emad.EmadWarning, match="'score.weight'"):
+            assert not publish().wait(WAIT_SECONDS)
+        assert publish(skip="score").wait(WAIT_SECONDS)
 
 
 @pytest.mark.parametrize("unused", [[], ["pooler.weight"]])

@@ -139,7 +139,9 @@ def test_files_of_torch_save_beside_the_model_are_merged(run, tmp_path):
 
 
 @pytest.mark.parametrize("inner", ["", "style"])
-@pytest.mark.parametrize(("seeds", "alphas", "status"), [((0, 0), (8, 8.0), 0), ((0, 1), (8, 8), DATA), ((0, 0), (8, 16), DATA)])
+@pytest.mark.parametrize(
+    ("seeds", "alphas", "status"), [((0, 0), (8, 8.0), 0), ((0, 1), (8, 8), DATA), ((0, 0), (8, 16), DATA)]
+)
 def test_lora_adapters_must_share_their_seed_and_scale(run, tmp_path, inner, seeds, alphas, status):
     folders = [save(tmp_path / name, values_of(ord(name))) for name in "ab"]
     for folder, seed, alpha in zip(folders, seeds, alphas):

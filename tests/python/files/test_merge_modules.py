@@ -72,14 +72,14 @@ HIDDEN = {
 
 @pytest.mark.parametrize("kind", HIDDEN)
 def test_weights_that_cannot_be_averaged_are_named(kind):
-    with pytest.warns(emad.ResumeWarning, match="'extra"):
+    with pytest.raises(emad.ManifestError, match="'extra"):
         emad.merge(save([HIDDEN[kind]() for _ in range(2)]), "merged.pt")
 
 
 @needs_unpickler
-def test_import_names_a_submodule_that_it_leaves_out(caplog):
-    emad.migrate.load(*save([HIDDEN["argument"]()]))
-    assert "'extra'" in caplog.text
+def test_import_refuses_a_submodule_that_it_cannot_read():
+    with pytest.raises(emad.ArgumentError, match="'extra'"):
+        emad.migrate.load(*save([HIDDEN["argument"]()]))
 
 
 @pytest.mark.filterwarnings("ignore::FutureWarning", "error::emad.ResumeWarning")

@@ -61,14 +61,18 @@ def test_random_tensors_have_the_mean_of_float64(seed):
         for _ in range(3)
     ]
     for state in states[seed % 3 :]:
-        state.update({name: one.transpose(0, 1).contiguous().transpose(0, 1) for name, one in state.items() if one.ndim > 1})
+        state.update(
+            {name: one.transpose(0, 1).contiguous().transpose(0, 1) for name, one in state.items() if one.ndim > 1}
+        )
     options = choose.choice([{}, {"dtype": "bf16"}, {"dtype": "f8_e4m3"}])
     found = merged_by_both(states, weights=[1, 2, 5], **options)
     for name in shapes:
         exact = sum(state[name].double() * weight / 8 for state, weight in zip(states, (1, 2, 5)))
         assert options or found[name].dtype == states[-1][name].dtype
         limits = torch.finfo(found[name].dtype)
-        torch.testing.assert_close(found[name].double(), exact, rtol=limits.eps / 2, atol=limits.tiny * limits.eps + 1e-15)
+        torch.testing.assert_close(
+            found[name].double(), exact, rtol=limits.eps / 2, atol=limits.tiny * limits.eps + 1e-15
+        )
 
 
 QUANTIZED = [
@@ -137,7 +141,9 @@ def test_a_mean_is_rounded_once():
     assert merged_by_both([{"fc.weight": filled(1e6)}] * 2, dtype="f16") is emad.LimitError
 
 
-@pytest.mark.parametrize("dtypes", [("int32", "int64"), ("int64", "float32"), ("float8_e4m3fn", "bfloat16"), ("complex64", "float32")])
+@pytest.mark.parametrize(
+    "dtypes", [("int32", "int64"), ("int64", "float32"), ("float8_e4m3fn", "bfloat16"), ("complex64", "float32")]
+)
 def test_other_dtypes_do_not_mix(dtypes):
     assert merged_by_both([{"fc.table": filled(1, dtype, (4,))} for dtype in dtypes]) is emad.ManifestError
 

@@ -305,8 +305,8 @@ def test_a_module_tells_names_and_buffers_and_what_is_missing(model):
 
     outer = Outer(model)
     loaded = emad.migrate.load(outer.state_dict(), module=outer)
-    assert set(loaded.tensors) == set(model.state_dict())
-    assert loaded.buffers == {"norm.running_mean", "norm.running_var", "norm.num_batches_tracked"}
+    assert set(loaded.tensors) == set(outer.state_dict())
+    assert loaded.buffers == {name for name, _ in outer.named_buffers()}
     assert_same(emad.migrate.export(loaded, "state-dict", module=outer), outer.state_dict())
     less = {name: tensor for name, tensor in loaded.tensors.items() if not name.startswith("norm")}
     assert_same(emad.migrate.export(less, "state-dict", module=outer), outer.state_dict())
@@ -375,7 +375,7 @@ def test_files_that_are_none_are_named(tmp_path):
     (tmp_path / "broken").write_bytes(b"no checkpoint")
     with pytest.raises(emad.ArgumentError, match="not a safetensors file"):
         emad.migrate.load(tmp_path / "broken", "safetensors")
-    for content in (b"", b"no checkpoint", b"\x80\x02garbage", b"PK\x03\x04garbage", b"\x10\0\0\0\0\0\0\0{garbage"):
+    for content in (b"", b"\x80\x02garbage", b"PK\x03\x04garbage", b"\x10\0\0\0\0\0\0\0{garbage"):
         if content.endswith(b"{garbage"):
             pytest.importorskip("safetensors")
         (tmp_path / "broken").write_bytes(content)

@@ -26,7 +26,10 @@ LACKS = "emad.lacks"
 Its value gives their number and the name of the first one, such as {"count": 3, "first": "head.weight"}.
 """
 
-OWN_ATTRIBUTES = frozenset((TIED, SAVED_AS, LACKS, NAMES))
+IMPORTED = "emad.imported"
+"""The key of the EMA attribute that marks an import: {"step": 100, "counted": true}. See PROTOCOL.md."""
+
+OWN_ATTRIBUTES = frozenset((TIED, SAVED_AS, LACKS, NAMES, IMPORTED))
 
 
 def header_size(first: Any) -> int:

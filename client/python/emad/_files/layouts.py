@@ -94,6 +94,11 @@ class Layout(NamedTuple):
 
 def named(state: Mapping[str, Any], prefix: str = "") -> Dict[str, torch.Tensor]:
     """The tensors of a state_dict whose names have a prefix, by their canonical names without it."""
+    for name in getattr(state, "unread", ()):
+        if f"{name}.".startswith(prefix):
+            raise ArgumentError(
+                f"the submodule '{name}' is pickled in an unknown way: save the model's state_dict(), and import that"
+            )
     state = {**state, **unlisted_in(state)["values"]}
     own = {str(key)[len(prefix) :]: tensor for key, tensor in state.items() if str(key).startswith(prefix)}
     own = {name: tensor for name, tensor in own.items() if not name.endswith("_extra_state")}

@@ -39,7 +39,10 @@ def _callback(kind: Any, function: Callable[..., int], raised: list[BaseExceptio
 def inspect(path: os.PathLike[str], tensors: Mapping[str, StoredTensor]) -> tuple[dict[str, int], list[str]]:
     """Returns the emad_merge_rule of each tensor, and warnings."""
     rows = (abi.CMergeTensor * len(tensors))(
-        *((_encoded(name), one.dtype.name.encode(), len(one.shape), math.prod(one.shape)) for name, one in tensors.items())
+        *(
+            (_encoded(name), one.dtype.name.encode(), len(one.shape), math.prod(one.shape))
+            for name, one in tensors.items()
+        )
     )
     warning = ctypes.create_string_buffer(_WARNING_BYTES)
     _library.check(_library.load().emad_merge_inspect(os.fsencode(path), rows, len(rows), warning, len(warning)))
@@ -47,7 +50,12 @@ def inspect(path: os.PathLike[str], tensors: Mapping[str, StoredTensor]) -> tupl
 
 
 def compute(
-    name: str, rule: int, terms: Sequence[tuple[str, Dtype, float]], dtype: Dtype, result: Any, read: Callable[[int], Any]
+    name: str,
+    rule: int,
+    terms: Sequence[tuple[str, Dtype, float]],
+    dtype: Dtype,
+    result: Any,
+    read: Callable[[int], Any],
 ) -> None:
     """Fills the array `result` from the contiguous arrays that `read` gives for the terms: path, dtype and weight."""
     values = None
@@ -58,7 +66,9 @@ def compute(
         values = read(index)
         return int(values.ctypes.data)
 
-    rows = (abi.CMergeTerm * len(terms))(*((os.fsencode(path), own.name.encode(), weight) for path, own, weight in terms))
+    rows = (abi.CMergeTerm * len(terms))(
+        *((os.fsencode(path), own.name.encode(), weight) for path, own, weight in terms)
+    )
     reader = _callback(_READER, address_of, raised)
     piece = abi.CMergePiece(_encoded(name), rule, rows, len(rows), dtype.name.encode(), result.nbytes, reader)
     _library.call_with_progress(_library.load().emad_merge_values, (ctypes.byref(piece), result.ctypes.data), raised)

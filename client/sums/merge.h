@@ -5,10 +5,7 @@
 
 #include "client/stored/parts.h"
 #include "client/sums/blend.h"
-
-/* The shape "weights:3,1" gives the caller's own ratio. */
-#define MERGE_RATIO_NAME "weights"
-#define MERGE_RATIO_PREFIX MERGE_RATIO_NAME ":"
+#include "client/sums/merge_weights.h"
 
 /* Where a merge goes. */
 struct merge_output {
@@ -23,9 +20,6 @@ int merge_parts(struct parts *parts, struct merge_output output, const struct em
 
 /* As blend_write, by the rules of a merge. */
 blend_writer merge_write;
-
-/* Returns the list of numbers in a shape such as "weights:3,1", or NULL for another shape or none. */
-const char *merge_ratio_of(const char *shape);
 
 /* Whether steps or numbers in the paths have decided the order of a merge, and not only the caller. */
 bool merge_is_ordered(const struct emad_sum *sum);

@@ -43,3 +43,10 @@ void merge_coefficients(enum merge_shape shape, uint32_t count, double *ret_coef
 		ret_coefficients[i] = shape == MERGE_MINUS_SQRT ? sqrt(next) - sqrt(x) : 1 / n;
 	}
 }
+
+const char *merge_ratio_of(const char *shape)
+{
+	const size_t bytes = strlen(MERGE_RATIO_PREFIX);
+
+	return shape && strncmp(shape, MERGE_RATIO_PREFIX, bytes) == 0 ? shape + bytes : NULL;
+}

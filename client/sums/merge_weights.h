@@ -24,3 +24,10 @@ bool merge_shape_parse(const char *name, enum merge_shape *ret_shape);
 
 /* The weights of count >= 1 checkpoints, oldest first, that add up to 1 within rounding. */
 void merge_coefficients(enum merge_shape shape, uint32_t count, double *ret_coefficients);
+
+/* The shape "weights:3,1" gives the caller's own ratio. */
+#define MERGE_RATIO_NAME "weights"
+#define MERGE_RATIO_PREFIX MERGE_RATIO_NAME ":"
+
+/* Returns the list of numbers in a shape such as "weights:3,1", or NULL for another shape or none. */
+const char *merge_ratio_of(const char *shape);

@@ -1,11 +1,11 @@
 /*
  * Reads the names out of the attributes, which are JSON in the metadata. See safetensors_tied.h.
  */
-#include "proto/format/own_names.h"
 #include "proto/format/safetensors_tied.h"
 
 #include "proto/format/json_member.h"
 #include "proto/format/json_text.h"
+#include "proto/format/own_names.h"
 #include "proto/format/safetensors_sort.h"
 #include "proto/util/array.h"
 #include "proto/util/name.h"

@@ -1,4 +1,4 @@
-"""--like writes all that was trained or refuses, --skip leaves tensors out on purpose, and evaluations share no file."""
+"""--like writes all that was trained or refuses, --skip leaves tensors out, and evaluations share no file."""
 
 import json
 import os
@@ -17,7 +17,7 @@ BODY = ["embed.weight", "layers.0.weight", "layers.0.bias"]
 
 @pytest.fixture
 def like(client, name, run, tmp_path):
-    """Trains an EMA with some names beside a base with others. Returns its weights, and a function that runs a command."""
+    """Trains an EMA with some names beside a base with others. Returns its weights, and a runner of commands."""
 
     def prepare(trained, saved, file="model.safetensors"):
         weights = {key: numpy.full((2, 2), index + 1, numpy.float32) for index, key in enumerate(trained)}

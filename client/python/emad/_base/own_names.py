@@ -55,7 +55,7 @@ def own_name(attribute: Mapping[str, str], stored: str) -> str:
 
 
 def without_wrappers(names: Iterable[str]) -> list[str]:
-    """Drops the parts of wrappers where no model shows them. A "module" then counts as one if all names begin with it."""
+    """Drops the parts of wrappers where no model shows them. A "module" counts as one if all names begin with it."""
     rows = [[part for part in name.split(".") if part == "module" or part not in WRAPPER_PARTS] for name in names]
     while rows and all(row[1:] and row[0] == "module" for row in rows):
         rows = [row[1:] for row in rows]

@@ -44,7 +44,7 @@ class Loaded:
     """An average that was made elsewhere."""
 
     tensors: Dict[str, torch.Tensor]
-    """By the model's own names, without wrappers. Where the state has a list of parameters and no module told their names, param.0, ..."""
+    """By the model's own names, without wrappers. A list of parameters that nothing names has param.0, ..."""
     kind: str
     """The layout in which it was found, such as "averaged-model"."""
     updates: Optional[int] = None

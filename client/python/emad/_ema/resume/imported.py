@@ -37,9 +37,10 @@ def fit(session: Session) -> None:
         names = _names_for(stored, own)
         if names is None:
             raise ManifestError(
-                f"the EMA that was imported as '{session.name}' does not fit this model: it has '{next(iter(stored))}', "
-                f"and the model '{next(iter(own))}'. If the EMA was created from a list of parameters, add module=model. "
-                'Otherwise import another part of the file with --key or --strip, or pass resume="never"'
+                f"the EMA that was imported as '{session.name}' does not fit this model: it has "
+                f"'{next(iter(stored))}', and the model '{next(iter(own))}'. If the EMA was created from a list of "
+                "parameters, add module=model. Otherwise import another part of the file with --key or --strip, or "
+                'pass resume="never"'
             )
         profile, is_renamed = session.options.profile, any(name != other for name, other in names.items())
         if not is_renamed and metadata["emad.profile"] in (profile, *session.profiles(rules=())):

@@ -19,3 +19,6 @@ int posthoc_collect(struct parts *parts, const char *const *paths, size_t path_c
  */
 int posthoc_make(struct parts *parts, const char *output, const struct emad_posthoc_options *options,
 		 struct emad_sum **ret_sum, struct reason *reason);
+
+/* Compares the checksums of the snapshots up to a step, or of all if that is 0. STATUS_ECORRUPT. */
+int posthoc_verify(const struct parts *parts, uint64_t step, struct reason *reason);

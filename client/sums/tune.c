@@ -187,6 +187,8 @@ static int tune_init(struct emad_tune *tune, const char *const *paths, size_t pa
 	code = posthoc_collect(&tune->parts, paths, path_count, &tune->posthoc, &reason);
 	if (code == 0)
 		code = posthoc_make(&tune->parts, NULL, &tune->posthoc, &tune->snapshots, &reason);
+	if (code == 0)
+		code = posthoc_verify(&tune->parts, 0, &reason);
 	if (code)
 		return error_report(code, &reason);
 	tune->posthoc.model = NULL;

@@ -9,10 +9,12 @@
 #include "proto/format/safetensors_write.h"
 #include "proto/util/name.h"
 #include "proto/util/sentence.h"
+#include "proto/wire/layout.h"
 
 #include <assert.h>
 #include <errno.h>
 #include <inttypes.h>
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 
@@ -258,4 +260,54 @@ uint64_t image_header_end(const uint8_t *region, uint64_t data_offset)
 	const uint8_t *brace = memrchr(region, '}', data_offset);
 
 	return brace ? (uint64_t)(brace - region) + 1 : 0;
+}
+
+#define CHECKSUM_BEGIN ",\"emad.checksum\":\""
+#define CHECKSUM_END "\"}}"
+
+enum { CHECKSUM_MEMBER_BYTES = sizeof(CHECKSUM_BEGIN "0123456789abcdef" CHECKSUM_END) - 1 };
+
+uint64_t image_data_offset(const uint8_t *image)
+{
+	uint64_t json_bytes = 0;
+
+	for (size_t i = HEADER_SIZE_BYTES; i-- > 0;)
+		json_bytes = json_bytes << 8 | image[i];
+	return HEADER_SIZE_BYTES + json_bytes;
+}
+
+uint8_t *image_header_with_checksum(const uint8_t *image, uint64_t image_bytes, uint64_t *ret_bytes)
+{
+	const uint64_t data_offset = image_data_offset(image), kept = image_header_end(image, data_offset) - strlen("}}");
+	const uint64_t bytes = data_offset + (kept + CHECKSUM_MEMBER_BYTES > data_offset ? IMAGE_PAGE_BYTES : 0);
+	uint8_t *header = aligned_alloc(IMAGE_PAGE_BYTES, bytes);
+	struct layout_sum *sum = header ? layout_sum_begin() : NULL;
+	char member[CHECKSUM_MEMBER_BYTES + 1];
+
+	if (!sum) {
+		free(header);
+		return NULL;
+	}
+	memcpy(header, image, kept);
+	memset(header + kept, ' ', bytes - kept);
+	safetensors_write_size(header, bytes - HEADER_SIZE_BYTES);
+	layout_sum_add(sum, header, kept);
+	layout_sum_add(sum, image + data_offset, image_bytes - data_offset);
+	snprintf(member, sizeof(member), CHECKSUM_BEGIN "%016" PRIx64 CHECKSUM_END, layout_sum_end(sum));
+	memcpy(header + kept, member, CHECKSUM_MEMBER_BYTES);
+	*ret_bytes = bytes;
+	return header;
+}
+
+uint64_t image_checksum_find(const uint8_t *header, uint64_t data_offset, uint64_t *ret_checksum)
+{
+	const uint64_t end = image_header_end(header, data_offset);
+	const char *member = (const char *)header + (end > CHECKSUM_MEMBER_BYTES ? end - CHECKSUM_MEMBER_BYTES : 0);
+
+	/* Another program may have copied the metadata into a file of its own, whose header is laid out differently. */
+	if (end <= CHECKSUM_MEMBER_BYTES || data_offset % IMAGE_PAGE_BYTES != 0 ||
+	    memcmp(member, CHECKSUM_BEGIN, strlen(CHECKSUM_BEGIN)) != 0)
+		return 0;
+	*ret_checksum = strtoull(member + strlen(CHECKSUM_BEGIN), NULL, 16);
+	return end - CHECKSUM_MEMBER_BYTES;
 }

@@ -79,5 +79,17 @@ uint64_t image_branch(const uint8_t *header, size_t header_bytes);
 /* The value of snapshot= in the schedule that a header names, or 0. The header must end with a NUL. */
 uint64_t image_snapshot_interval(const char *header);
 
+/*
+ * A snapshot= file has no manifest, so the last member of its metadata is a checksum: of the header before that member, and of
+ * the tensors. Returns a header with it, aligned to a page, for the caller to free; NULL: out of memory. It may be a page longer.
+ */
+uint8_t *image_header_with_checksum(const uint8_t *image, uint64_t image_bytes, uint64_t *ret_bytes);
+
+/* Reads that checksum. Returns how many of the header's bytes it covers, or 0 if the header does not end with one. */
+uint64_t image_checksum_find(const uint8_t *header, uint64_t data_offset, uint64_t *ret_checksum);
+
+/* The size of the header of an image, with the bytes that give it. */
+uint64_t image_data_offset(const uint8_t *image);
+
 /* Finds the end of the JSON in a header, whose first data_offset bytes end with spaces. 0: there is no JSON. */
 uint64_t image_header_end(const uint8_t *region, uint64_t data_offset);

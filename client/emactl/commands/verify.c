@@ -67,7 +67,7 @@ const struct command COMMAND_VERIFY = {
 	.text = "Checks whether a safetensors file is intact: its header, names, dtypes, shapes and offsets, with no\n"
 		"holes and nothing missing or left over. It reads the whole file and looks for NaN, which is damage, and\n"
 		"for infinity, which it only reports. It shows the contents, and for files that emad wrote, the EMA and\n"
-		"its step. It needs no daemon.\n"
+		"its step. Of a snapshot it also compares the checksum. It needs no daemon.\n"
 		"\nYou can also name a directory of emad: one checkpoint (STEP-VERSION), all checkpoints of a model, or a\n"
 		"whole state directory with the EMAs that snapshot= keeps. Of a checkpoint it compares the manifest's\n"
 		"checksum and the sizes and checksums of all files, and then checks each file as above. It prints one\n"

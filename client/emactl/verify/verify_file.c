@@ -6,6 +6,7 @@
  */
 #include "client/emactl/verify/verify_file.h"
 
+#include "client/files/snapshot_check.h"
 #include <errno.h>
 #include <stdlib.h>
 
@@ -68,7 +69,9 @@ int verification_run(struct verification *file, const char *path, struct progres
 {
 	int code = input_file_begin_reading(path, &file->source, &file->contents, reason);
 
-	return code ? code : file_scan(file, progress, reason);
+	if (!code)
+		code = file_scan(file, progress, reason);
+	return code ? code : snapshot_check(path, reason);
 }
 
 int verification_checksum(struct verification *file, uint64_t *ret_checksum, struct reason *reason)

@@ -6,10 +6,12 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <stdio.h>
+#include <stdlib.h>
 #include <string.h>
 
 #include "daemon/io/store/pace.h"
 #include "daemon/io/store/room.h"
+#include "proto/format/image.h"
 #include "proto/wire/layout.h"
 
 enum {
@@ -26,6 +28,7 @@ struct writer {
 	struct layout_sum *sum; /* NULL: none is wanted */
 	int fd;
 	bool direct;     /* past the page cache */
+	uint64_t base;   /* where the content begins in the file */
 	uint64_t done;   /* written */
 	uint64_t summed; /* in the checksum */
 	uint64_t sent;   /* on its way to the disk */
@@ -57,7 +60,7 @@ static int bytes_send(struct writer *writer, struct reason *reason)
 {
 	const struct files_calls *calls = writer->place->calls;
 	const unsigned int all = SYNC_FILE_RANGE_WAIT_BEFORE | SYNC_FILE_RANGE_WRITE | SYNC_FILE_RANGE_WAIT_AFTER;
-	off_t at = (off_t)writer->sent, bytes = (off_t)(writer->done - writer->sent);
+	off_t at = (off_t)(writer->base + writer->sent), bytes = (off_t)(writer->done - writer->sent);
 	off_t before = at < BEHIND_BYTES_MAX ? at : BEHIND_BYTES_MAX;
 
 	if (writer->direct || bytes < BEHIND_BYTES_MAX || !calls->sync_range)
@@ -167,19 +170,46 @@ bool files_is_temporary_suffix(const char *suffix)
 	return strcmp(suffix, ".tmp") == 0;
 }
 
+/* Writes one content behind the other. All but the last are whole pages. */
+static int contents_write(struct writer *writer, const struct files_content *contents, size_t count, struct reason *reason)
+{
+	int code = 0;
+
+	for (size_t i = 0; !code && i < count; i++) {
+		*writer = (struct writer){ .place = writer->place, .content = &contents[i], .fd = writer->fd,
+			                   .direct = writer->direct, .base = writer->base + writer->done };
+		code = bytes_write(writer, reason);
+	}
+	if (!code && files_synchronise(writer->place, writer->fd) != 0)
+		code = files_failed(writer->place, reason, "cannot sync", contents->name);
+	if (writer->place->calls->close(writer->fd) != 0 && !code)
+		code = files_failed(writer->place, reason, "cannot close", contents->name);
+	return code;
+}
+
 int files_file_write(const struct files_place *place, int directory, const char *name,
                      const struct files_content *content, struct reason *reason)
 {
 	struct writer writer = { .place = place, .content = content };
-	int code;
 
 	writer.fd = file_make(&writer, directory, name);
-	if (writer.fd < 0)
-		return files_failed(place, reason, "cannot create", content->name);
-	code = bytes_write(&writer, reason);
-	if (!code && files_synchronise(place, writer.fd) != 0)
-		code = files_failed(place, reason, "cannot sync", content->name);
-	if (place->calls->close(writer.fd) != 0 && !code)
-		code = files_failed(place, reason, "cannot close", content->name);
+	return writer.fd < 0 ? files_failed(place, reason, "cannot create", content->name) : contents_write(&writer, content, 1, reason);
+}
+
+int files_image_write(const struct files_place *place, int directory, const char *name,
+                      const struct files_content *image, struct reason *reason)
+{
+	const uint64_t data_offset = image_data_offset(image->bytes);
+	struct files_content parts[] = { *image, { image->name, image->bytes + data_offset, image->byte_count - data_offset, NULL } };
+	uint8_t *header = image_header_with_checksum(image->bytes, image->byte_count, &parts[0].byte_count);
+	struct writer writer = { .place = place, .content = image };
+	int code;
+
+	if (!header)
+		return -ENOMEM;
+	parts[0].bytes = header;
+	writer.fd = file_make(&writer, directory, name);
+	code = writer.fd < 0 ? files_failed(place, reason, "cannot create", image->name) : contents_write(&writer, parts, 2, reason);
+	free(header);
 	return code;
 }

@@ -26,6 +26,11 @@ int call_reply_json(struct call *call, char *json);
 /* The serving model of request->model. STATUS_ENOMODEL with a sentence that lists what there is, -EACCES as rights.h. */
 int call_model(struct call *call, struct model **ret_model);
 
+bool call_is_from_trainer(const struct call *call, const struct model *model);
+
+/* STATUS_EBUSY if the run is training, unless the request comes from that trainer's own client. */
+int call_check_idle(struct call *call, const struct model *model);
+
 /* The rank of request->rank in that model. STATUS_EARGUMENT, -EACCES as rights.h. */
 int call_rank(struct call *call, struct model **ret_model, uint32_t *ret_rank);
 

@@ -91,6 +91,42 @@ static bool can_keep_now(const struct call *call, struct model *model)
 	return !on_disk_busy(model) || versions_pinned(&model->versions, (uint32_t)model->versions.current);
 }
 
+/*
+ * The profiles of the newest version that still have abandoned values, under the step at which the run resumes. Only the
+ * trainer's own process gets those, because it would wait for itself.
+ */
+static uint32_t unseeded_of(const struct call *call, const struct model *model)
+{
+	const struct slot_header *newest = versions_newest(&model->versions);
+
+	if (model->facts.unseeded == 0 || newest->step != model->facts.step || call_is_from_trainer(call, model) ||
+	    lineage_abandons(&model->facts.lineage, newest->version, newest->step))
+		return 0;
+	for (uint32_t r = 0; r < model->world; r++)
+		if (call->exchange->peer.pid > 0 && model->ranks[r].trainer.pid == call->exchange->peer.pid)
+			return 0;
+	return model->facts.unseeded;
+}
+
+/* A reader of one profile may have been given a version in the middle of a resume, and ask for another of its step. */
+static int slot_check(struct call *call, struct model *model, uint32_t profile, int32_t *slot)
+{
+	const int32_t current = model->versions.current;
+
+	if (model->slot_unseeded[*slot] & UINT32_C(1) << profile &&
+	    model->versions.slots[*slot]->step == model->versions.slots[current]->step)
+		*slot = current;
+	if (*slot != current)
+		return 0;
+	model->slot_unseeded[current] = unseeded_of(call, model);
+	if (!(model->slot_unseeded[current] & UINT32_C(1) << profile))
+		return 0;
+	call->waits = model;
+	return !call->expired ? CALL_WAIT
+			      : reason_set(&call->reason, STATUS_ETIMEOUT,
+					   "'%s' is being resumed, and this profile is not loaded yet: try again", model->name);
+}
+
 int call_version(struct call *call, struct version *ret_version)
 {
 	const struct request *request = call->request;
@@ -129,6 +165,9 @@ int call_version(struct call *call, struct version *ret_version)
 	slot = is_exact ? resolve_slot(call, model, request->step) : model->versions.current;
 	if (slot < 0)
 		return step_missing(call, model);
+	code = slot_check(call, model, profile, &slot);
+	if (code)
+		return code;
 	code = call_profile(call, model, model_slot_geometry(model, (uint32_t)slot), &profile);
 	*ret_version = (struct version){ .model = model, .slot = (uint32_t)slot, .profile = profile };
 	return code;

@@ -27,6 +27,7 @@ struct emad_ema {
 	int patience_ms; /* for an answer of the daemon, and for the name */
 	int ranks_ms;    /* for other ranks */
 	struct shards shards;
+	bool holds_undo;
 	struct emad_client *client;   /* owned */
 	struct emad_trainer *trainer; /* owned */
 

@@ -124,11 +124,12 @@ def test_three_evaluators_take_the_same_versions(host: Host, history: str) -> No
     subprocess.run([BUILD / "emactl", "checkpoint", "net", "--keep", "-s", host.daemon.url], check=True)
     run.train_to(31)
     run.train_to(35, is_due=False)
+    last = run.job.save()
     if history != "finished":
         run.job.kill()
         run.expect(35)
     if history == "killed":
-        run.job = Job(host, start=checkpoint).open()
+        run.job = Job(host, start=last).open().train()
     if history == "rolled back":
         subprocess.run([BUILD / "emactl", "rollback", "net", "--step=12", "-s", host.daemon.url], check=True)
         run.expect(12)

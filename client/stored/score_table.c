@@ -54,7 +54,7 @@ static int row_add(struct score_table *table, struct score_row row)
 	return 0;
 }
 
-int score_table_add_stored(struct score_table *table, const struct stored_node *node, uint64_t step_max)
+int score_table_add_stored(struct score_table *table, const struct stored_run *run, const struct stored_node *node)
 {
 	const json_t *scores = node->head->manifest->scores;
 	const json_t *kept = json_object_get(scores, "kept"), *rows = json_object_get(scores, "rows");
@@ -78,7 +78,7 @@ int score_table_add_stored(struct score_table *table, const struct stored_node *
 			.lacks_shard = has_own_shard && !is_kept,
 		};
 
-		if (step <= step_max)
+		if (stored_run_has_step(run, node, step))
 			code = row_add(table, row);
 	}
 	return code;

@@ -7,7 +7,7 @@
  */
 #pragma once
 
-#include "client/stored/stored_node.h"
+#include "client/stored/stored_run.h"
 
 /* A zeroed table is empty. Its rows point into the JSON trees that were added, so those must outlive it. */
 struct score_table {
@@ -17,10 +17,10 @@ struct score_table {
 };
 
 /*
- * Adds the scores in a node's newest manifest, up to `step_max`. If the table already has a score for the same step,
+ * Adds the run's scores in a node's newest manifest. If the table already has a score for the same step,
  * metric and profile, that one stays. Returns 0 or -ENOMEM.
  */
-int score_table_add_stored(struct score_table *table, const struct stored_node *node, uint64_t step_max);
+int score_table_add_stored(struct score_table *table, const struct stored_run *run, const struct stored_node *node);
 /* Works like score_table_add_stored, but adds all scores of a daemon's report. */
 int score_table_add_report(struct score_table *table, const json_t *report);
 

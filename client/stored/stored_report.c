@@ -91,7 +91,7 @@ static int report_make(const struct stored_run *run, char **ret_json)
 		uint64_t step_max;
 
 		if (stored_run_steps(run, node, &step_max))
-			code = score_table_add_stored(&table, node, step_max);
+			code = score_table_add_stored(&table, run, node);
 	}
 	report = code ? NULL : report_of(run, &table);
 	*ret_json = json_text(report);

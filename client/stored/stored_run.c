@@ -6,6 +6,8 @@
 #include "client/files/input_file.h"
 
 #include <errno.h>
+#include <inttypes.h>
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <unistd.h>
@@ -179,6 +181,57 @@ bool stored_run_steps(const struct stored_run *run, const struct stored_node *no
 
 	*ret_step_max = node->role == ROLE_CURRENT ? UINT64_MAX : shared != NO_STEP ? shared : run->first_step;
 	return node->role != ROLE_UNRELATED && *ret_step_max > 0;
+}
+
+/* Whether a launch that `own` lacks has begun on the same branch as `step` but before it, and got to where `own`
+ * resumed next. */
+static bool has_bypassed(const struct stored_node *other, const struct lineage *own, uint64_t step)
+{
+	const struct lineage *theirs = lineage_of(other->head);
+	uint64_t begin = 0;
+	uint32_t at = 0;
+
+	for (; at < own->count && own->branches[at].last_step < step; at++)
+		begin = own->branches[at].last_step;
+	for (uint32_t i = 0; at + 1 < own->count && i < theirs->count; i++) {
+		const uint64_t fork = i > 0 ? theirs->branches[i - 1].last_step : first_step_of(other);
+		const uint64_t end = i + 1 < theirs->count ? theirs->branches[i].last_step : other->head->name.step;
+		bool is_known = false;
+
+		for (uint32_t j = 0; j < own->count; j++)
+			is_known |= own->branches[j].id == theirs->branches[i].id;
+		if (!is_known && begin < fork && fork < step && end >= own->branches[at].last_step)
+			return true;
+	}
+	return false;
+}
+
+/* Whether a node's last checkpoint was published between the kept version of a step and `node`'s last checkpoint. */
+static bool is_between(const struct stored_run *run, const struct stored_node *other, const struct stored_node *node,
+		       uint64_t step)
+{
+	char name[MODEL_NAME_BYTES_MAX + 1];
+	struct stored_node kept;
+	bool is_later;
+
+	(void)snprintf(name, sizeof(name), "%.200s@%" PRIu64, run->model, step);
+	is_later = stored_node_init(&kept, node->path, name) == 0 && kept.head &&
+		   published_us(&kept) < published_us(other);
+	stored_node_finish(&kept);
+	return is_later && published_us(other) < published_us(node);
+}
+
+bool stored_run_has_step(const struct stored_run *run, const struct stored_node *node, uint64_t step)
+{
+	uint64_t step_max;
+
+	if (!stored_run_steps(run, node, &step_max) || step > step_max)
+		return false;
+	for (const struct stored_node *other = run->nodes; other < run->nodes + run->node_count; other++)
+		if (other != node && other->head && has_bypassed(other, lineage_of(node->head), step) &&
+		    (other->role == ROLE_CURRENT || is_between(run, other, node, step)))
+			return false;
+	return true;
 }
 
 bool stored_run_has_nodes(const struct stored_run *run)

@@ -39,6 +39,13 @@ void stored_run_close(struct stored_run *run);
 bool stored_run_steps(const struct stored_run *run, const struct stored_node *node, uint64_t *ret_step_max);
 
 /*
+ * Returns whether the scores of a step on a node with a checkpoint are the run's. A host that has missed a launch, and
+ * then loads a state that does not name its run, takes all its earlier steps for that state's past. Only the other
+ * hosts show that the job has abandoned some of them.
+ */
+bool stored_run_has_step(const struct stored_run *run, const struct stored_node *node, uint64_t step);
+
+/*
  * Returns whether the run has at least as many directories as shards. If it does, a missing shard may only mean that a
  * node lags.
  */

@@ -146,3 +146,45 @@ def test_512_scores_with_long_names_survive_a_kill(own_daemon: DaemonProcess, ru
     own_daemon.start()
     rows = map(json.loads, run("scores", "net", "--json", url=own_daemon.url).stdout.splitlines())
     assert sum(len(row["scores"]) for row in rows) == 512
+
+
+READER = """
+import sys, emad
+for profile in ("ema", "raw"):
+    try:
+        with emad.Client().view(sys.argv[1], profile, timeout=float(sys.argv[2])) as view:
+            print(view.step, float(view["w"][0]))
+    except emad.TimeoutError:
+        print("waits")
+"""
+
+
+def test_a_reader_gets_no_abandoned_values_in_a_resume(client: emad.Client, run_python: Any, name: str) -> None:
+    train(client, name, [{}] * 20)
+    options: dict[str, Any] = {"profiles": PROFILES, "rewind": "restore", "start_step": 10}
+    with client.trainer(name, filled(0), **options) as trainer:
+        trainer.seed("ema", filled(10), updates=10, step=10)
+        assert run_python(READER, name, "1").stdout.splitlines()[1] == "waits"
+        trainer.seed("raw", filled(10), updates=10, step=10)
+        assert run_python(READER, name, "200").stdout.splitlines() == ["10 10.0"] * 2
+
+
+@pytest.mark.parametrize(("launches", "best"), [("aba", 8), ("baa", 16)])
+def test_a_host_that_has_missed_a_launch_serves_no_abandoned_step(tmp_path: Path, launches: str, best: int) -> None:
+    """Host b trains from step 12. If that was before all of a's launches, it is another job's."""
+    plans = {"a": [(0, 18, {8: 5, 16: 1}), (24, 32, {32: 7})], "b": [(12, 26, {20: 6})]}
+    for host in launches:
+        first, last, losses = plans[host].pop(0)
+        daemon = DaemonProcess(tmp_path)
+        (tmp_path / "hosts" / host).mkdir(parents=True, exist_ok=True)
+        daemon.start(tmp_path / "hosts" / host)
+        options: dict[str, Any] = {"profiles": {"ema": PROFILES["ema"]}, "start_step": first, "rewind": "restore"}
+        with emad.Client(daemon.url) as client, client.trainer("net", filled(first), **options) as trainer:
+            trainer.seed("ema", filled(first), updates=first, step=first)
+            for step in range(first + 1, last + 1):
+                trainer.push(step, filled(step), wait=True)
+                if step in losses:
+                    client.view("net").score(loss=losses[step])
+        assert daemon.stop() == 0
+    with emad.Client(f"dir://{tmp_path}/hosts") as client:
+        assert value(client, "net", best="loss") == best

@@ -3,6 +3,8 @@
  * copies (spread_run.h). It asks a daemon of each node's directory to delete the files, so that the usual rules for
  * claims and marked checkpoints apply.
  */
+#include "client/runs/remove.h"
+
 #include "client/connection/error.h"
 #include "client/connection/own_daemon.h"
 #include "client/daemon_leave.h"
@@ -20,7 +22,8 @@ struct removal {
 	const char *model;
 	int timeout_ms;
 	struct shared_home home;
-	json_t *list;         /* owned; the daemon's models before the removal; NULL: the name has no copies */
+	json_t *list; /* owned; the daemon's models before the removal; NULL: the name has no copies */
+	bool is_dry_run;
 	bool has_removed;     /* At least one daemon has removed something. */
 	uint64_t freed_bytes; /* the memory that the daemons have freed */
 	struct reason reason;
@@ -37,9 +40,14 @@ static int name_remove(struct removal *removal, struct emad_client *client, cons
 
 	request_set(&request, model, text_of(name));
 	request_set(&request, client, client->id);
+	/* An older daemon ignores dry_run. It deletes nothing either, because no run has the id 0. */
+	if (removal->is_dry_run) {
+		request_set(&request, dry_run, true);
+		request_set(&request, run, 0);
+	}
 	code = client_ask(client, &request, deadline_ms, &answer, &removal->reason);
 	if (code)
-		return code;
+		return removal->is_dry_run && code == STATUS_ENOVERSION ? 0 : code;
 	removal->has_removed = true;
 	removal->freed_bytes += answer.reply.freed_bytes;
 	client_answer_finish(&answer);
@@ -144,25 +152,36 @@ static int others_remove(struct removal *removal)
 	return code ? code : others_visit(removal, has_files, name_remove);
 }
 
+static int removal_run(struct removal *removal)
+{
+	int code = client_check(removal->client, &removal->reason);
+
+	if (code == 0)
+		code = client_model_check(removal->model, &removal->reason);
+	if (code == 0)
+		code = spread_home_init(&removal->home, removal->client);
+	/* Remove the name itself last, so that the run is still listed if the removal is interrupted. */
+	if (code == 0 && removal->home.path)
+		code = others_remove(removal);
+	if (code == 0)
+		code = name_remove(removal, removal->client, removal->model);
+	shared_home_finish(&removal->home);
+	json_decref(removal->list);
+	return error_report(code == STATUS_ENOMODEL && removal->has_removed ? 0 : code, &removal->reason);
+}
+
+int remove_check(struct emad_client *client, const char *model, int timeout_ms)
+{
+	return removal_run(
+		&(struct removal){.client = client, .model = model, .timeout_ms = timeout_ms, .is_dry_run = true});
+}
+
 int emad_remove(struct emad_client *client, const char *model, int timeout_ms, uint64_t *ret_freed_bytes)
 {
 	struct removal removal = {.client = client, .model = model, .timeout_ms = timeout_ms};
-	int code = client_check(client, &removal.reason);
+	const int code = removal_run(&removal);
 
-	if (code == 0)
-		code = client_model_check(model, &removal.reason);
-	if (code == 0)
-		code = spread_home_init(&removal.home, client);
-	/* Remove the name itself last, so that the run is still listed if the removal is interrupted. */
-	if (code == 0 && removal.home.path)
-		code = others_remove(&removal);
-	if (code == 0)
-		code = name_remove(&removal, client, model);
-	if (code == STATUS_ENOMODEL && removal.has_removed)
-		code = 0;
 	if (code == 0 && ret_freed_bytes)
 		*ret_freed_bytes = removal.freed_bytes;
-	shared_home_finish(&removal.home);
-	json_decref(removal.list);
-	return error_report(code, &removal.reason);
+	return code;
 }

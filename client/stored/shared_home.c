@@ -44,15 +44,10 @@ void shared_home_finish(struct shared_home *home)
 	paths_finish(&home->nodes);
 }
 
-/*
- * Tells a DDP node's copy from a run that a user happens to have called NAME+rankN. A copy has a mark that says so.
- * Release 0.2.0 wrote no mark, so equal parameters count too.
- */
+/* Tells a DDP node's copy from a run that a user happens to have called NAME+rankN. Its checkpoints have a mark. */
 static bool is_copy_of(const struct stored_checkpoint *copy, const struct stored_checkpoint *original)
 {
-	if (!copy)
-		return !original || original->job.count > 0;
-	return copy->mark.is_copy || (original && copy->manifest->fingerprint == original->manifest->fingerprint);
+	return copy ? copy->mark.is_copy : original && original->job.count > 0;
 }
 
 bool shared_home_is_copy(const struct shared_home *home, const char *name, char ret_model[MODEL_NAME_BYTES_MAX + 1])

@@ -208,6 +208,10 @@ int rollback_handle(struct call *call)
 		return reason_set(&call->reason, STATUS_ENOVERSION,
 		                  "model '%s' has no averaged version yet: try again after its first update",
 		                  model->name);
+	if (!looks && (code = call_check_idle(call, model)) != 0) {
+		rollback_drop(call->service, model, call->awaited);
+		return code;
+	}
 	code = looks ? rollback_look(call, model, call->request->step, &target)
 	              : rollback_reach(call, model, call->request->step, &target);
 	if (code)

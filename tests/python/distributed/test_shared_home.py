@@ -152,6 +152,7 @@ def test_nothing_is_removed_while_a_node_trains(cluster, node, monkeypatch):
         trainer.push(1, ORDINARY)
         trainer.flush()
         client.checkpoint(NAME)
+        client.history(NAME)  # This waits until the run that was archived is thinned.
         before = cluster.files()
         assert json.loads(cluster.emactl("remove", NAME, "--json").stderr)["error"]["code"] == emad.BusyError.code
         assert cluster.files() == before

@@ -161,7 +161,7 @@ def test_every_token_may_do_what_its_class_allows(tmp_path, token_files, anonymo
             granted = classes.index(anonymous)
             if who:
                 granted = max(granted, classes.index(TOKENS[who][1]))
-            with owner.trainer("net", values(5, 0), profiles=HALF) as trainer:
+            with owner.trainer("net", values(5, 0), profiles=HALF, resume="auto") as trainer:
                 trainer.push(1, values(5, 1), wait=True)
             owner.checkpoint("net")
             with emad.Client(f"tcp://127.0.0.1:{port}", token_file=token_files[who] if who else None) as client:

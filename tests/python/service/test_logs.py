@@ -72,6 +72,7 @@ def test_the_log_tells_the_story_of_a_run(own_daemon, emactl):
     with emad.Client(own_daemon.url) as client:
         first = train([1, 2, 3], KeyboardInterrupt)
         own_daemon.logged("lost its trainer")
+        client.keep_checkpoint(name, client.checkpoint(name))
         train([4, 5])
         second = train([1, 2], resume="never")
         own_daemon.logged("finished", 2)
@@ -86,7 +87,7 @@ def test_the_log_tells_the_story_of_a_run(own_daemon, emactl):
         with client.view(name) as view:
             view.score(accuracy=0.5)
         client.rollback(name, 4)
-        own_daemon.logged(f"the steps after 4 are archived as run {first}")
+        own_daemon.logged(f"the steps after 3 are archived as run {first}")
     assert own_daemon.stop() == 0
     own_daemon.start()
     assert own_daemon.said(r"on disk: (\d+) model")[1] == "1"

@@ -88,7 +88,7 @@ def is_refused(episode, name):
 
 def sweeps(episode, _):
     """The colleague's reruns exceed the limit. They are longer and newer than the runs of the first user."""
-    require(not (episode.trainers or episode.evaluations or episode.is_full) and any(checks.deletable(episode)))
+    require(not (episode.trainers or episode.evaluations or episode.is_full))
     episode.checkpoint_all()
     rows = episode.client.list()["models"]
     exposed = sum(row["disk_bytes" if row["model"] == "unnamed" else "aside_bytes"] for row in rows)

@@ -84,8 +84,8 @@ START_TEST(model_names_end_at_their_limit)
 	struct reason reason;
 
 	memset(name, 'a', sizeof(name));
-	ck_assert_int_eq(model_name_check(name, MODEL_NAME_BYTES_MAX, NULL), 0);
-	ck_assert_int_eq(model_name_check(name, MODEL_NAME_BYTES_MAX + 1, &reason), STATUS_ENAME);
+	ck_assert_int_eq(model_name_check(name, RUN_NAME_BYTES_MAX, NULL), 0);
+	ck_assert_int_eq(model_name_check(name, RUN_NAME_BYTES_MAX + 1, &reason), STATUS_ENAME);
 	ck_assert_ptr_nonnull(strstr(reason.text, "has 201 bytes, at most 200"));
 	ck_assert_int_eq(model_name_check(name, sizeof(name), &reason), STATUS_ENAME);
 	ck_assert_ptr_nonnull(strstr(reason.text, "has 65536 bytes, at most 200"));

@@ -110,7 +110,7 @@ def a_restart_loses_nothing(host):
 def nor_does_it_cost_a_job_an_update(host):
     """The load has timeouts, and so does not wait. This job has the defaults."""
     variables = f"PYTHONPATH={machine.ROOT}/client/python", "EMAD_LIBRARY=/usr/local/lib/libemad.so.0"
-    host.run("env", *variables, "python3", "-c", JOB)
+    host.run("env", *variables, sys.executable, "-c", JOB)
     load.say(f"check {host.property('MainPID')}")
 
 

@@ -318,7 +318,7 @@ lint: ## Quick tests: the compiler's warnings, the order of folders, sizes, text
 fuzz: ## Long tests: fuzzes every parser for FUZZ_SECONDS (60) each, from FUZZ_SEED or by chance
 	$(call set_up,fuzz)
 	+@$(inner) fuzz-run BUILD=fuzz CC=clang
-bench: ## Benchmarks: measures, into build/bench/; QUICK=1 only tries whether everything runs
+bench: ## Benchmarks: measures, into build/bench/; ROWS=wide only the wide table; QUICK=1 only tries whether everything runs
 	$(call set_up,,bench)
 	@tests/setup.sh frameworks >/dev/null
 	$(call run_with_python,,,bench-run)
@@ -352,7 +352,7 @@ fuzz-run: $(fuzz_programs)
 	@tests/fuzz/run.sh $(B)/tests/fuzz $(FUZZ_SECONDS) $(or $(FUZZ_SEED),0) $(fuzz_names)
 bench-run: $(products) $(bench_programs)
 	@mkdir -p build/bench
-	@$(test_environment) $(PYTHON) tests/bench/bench.py $(if $(QUICK),--quick)
+	@$(test_environment) $(PYTHON) tests/bench/bench.py $(if $(QUICK),--quick) $(if $(ROWS),--rows $(ROWS))
 	@echo
 	@$(B)/tests/bench/bench_kernel $(if $(QUICK),--rounds 1 --mebi-elements 4,--rounds 2) >build/bench/kernel.txt
 	@cat build/bench/kernel.txt

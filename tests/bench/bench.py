@@ -18,6 +18,7 @@ import os
 import platform
 import re
 import signal
+import subprocess
 import sys
 import textwrap
 import time
@@ -51,7 +52,15 @@ import rows_updates  # noqa: E402
 import rows_whole_run  # noqa: E402
 from stand import Daemon, Row  # noqa: E402
 
+
+def wide_rows(quick: bool) -> List[Row]:
+    """The worst ratios come first. They are for finding what is slow, and are not on the page."""
+    command = [ROOT / "build/frameworks/bin/python", ROOT / "tests/bench/wide.py", *["--quick"] * quick]
+    return [Row(**fields) for fields in json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)]
+
+
 GROUPS: Dict[str, Callable[[bool], List[Row]]] = {
+    "wide": wide_rows,
     "steps": rows_steps.rows,
     "readers": rows_readers.rows,
     "lightning": rows_lightning.rows,

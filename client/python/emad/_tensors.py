@@ -7,7 +7,9 @@ in sys.modules; the same for NumPy.
 from __future__ import annotations
 
 import ctypes
+import functools
 import importlib
+import math
 import operator
 import sys
 from ctypes import byref, c_uint
@@ -403,3 +405,9 @@ def check_names(sources: "list[Source]", tensors: Dict[str, Any]) -> None:
                 f"tensor '{name}' is in this update, but is not among the {len(sources)} tensors that the EMA was "
                 f"created with: {_ADAPT}"
             )
+
+
+@functools.lru_cache(maxsize=1024)
+def strides_of(shape: tuple[int, ...]) -> tuple[int, ...]:
+    """Returns the strides of a contiguous tensor."""
+    return tuple(math.prod(shape[axis + 1 :]) for axis in range(len(shape)))

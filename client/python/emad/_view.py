@@ -40,7 +40,7 @@ from ._ranks.node_boxes import MARK, NodeBox, box_of
 from ._base.safetensors import (
     OWN_ATTRIBUTES, SIZE_BYTES, add_tied, header_of, header_size, metadata_of, without_metadata,
 )
-from ._tensors import DTYPES, FLOATS, kept_name, numpy_dtype, served_name, served_number, torch_dtype
+from ._tensors import DTYPES, FLOATS, kept_name, numpy_dtype, served_name, served_number, strides_of, torch_dtype
 from ._base.waiting import reported
 from ._warn import warn
 
@@ -75,6 +75,8 @@ class _Held:
     def __init__(self, model: str) -> None:
         self.model = model
         self._parts: "Dict[int, weakref.ref[Any]]" = {}  # by their offsets in the image
+        self.flats: Dict[str, Any] = {}
+        """The whole image as a torch tensor, by dtype. See View._borrowed()."""
 
     def part(self, offset: int, byte_count: int) -> Any:
         """Some bytes of the image, as an object that lives as long as the arrays and tensors over them."""
@@ -87,6 +89,7 @@ class _Held:
 
     def keep(self) -> bool:
         """Writes into each page that is still used, so that the kernel copies it for this process. Returns whether there are any."""
+        self.flats.clear()
         parts = [(offset, part) for offset, known in self._parts.copy().items() if (part := known()) is not None]
         for offset, part in parts:
             memory = self.image[offset : offset + len(part)]
@@ -96,6 +99,7 @@ class _Held:
 
     def let_go(self) -> None:
         """Forgets which memory is used: the daemon has taken it back, and the values are wrong."""
+        self.flats.clear()
         self._parts.clear()
 
 
@@ -224,9 +228,24 @@ class View(Mapping):
         flat = torch.frombuffer(self._memory(entry), dtype=dtype)
         return flat if len(entry.shape) == 1 else flat.view(*entry.shape or [()])  # PyTorch parses numbers faster than a tuple
 
+    def _borrowed(self, name: str) -> Any:
+        """As tensor(), with a fifth of the objects. Drop it before close(), which would otherwise copy the whole image."""
+        entry = self._entries.get(name) if self._entries and self._handle is not None else None
+        if entry is None or not entry.count or self._is_copy or self._served_dtype(entry) != entry.dtype:
+            return self.tensor(name)
+        width = DTYPES[entry.dtype][1]
+        if (flat := self._held.flats.get(entry.dtype)) is None:
+            import torch
+
+            dtype, image = self.tensor(name).dtype, self._held.part(0, self.image_bytes)
+            flat = self._held.flats[entry.dtype] = torch.frombuffer(image, dtype=dtype, count=self.image_bytes // width)
+        if entry.offset % width:
+            return self.tensor(name)
+        return flat.as_strided(entry.shape, strides_of(entry.shape), entry.offset // width)
+
     def _values(self, name: str) -> "List[Tuple[NodeBox, Any]]":
         """A tensor with its place in the whole one, for those who need a part of it. A view of several nodes has more than one."""
-        tensor = self.tensor(name)
+        tensor = self._borrowed(name)
         return [(box_of(name, tuple(tensor.shape)), tensor)]
 
     def state_dict(self, device: Any = None) -> "OrderedDict[str, Any]":
@@ -469,6 +488,11 @@ class View(Mapping):
 def versions_of(view: View) -> List[_scores.Version]:
     """Names a view's version at each daemon that it is from."""
     return view._versions()  # noqa: SLF001
+
+
+def borrowed_state(view: View) -> Dict[str, Any]:
+    """As state_dict() of a single daemon's view, for a caller that drops the tensors before the view is closed."""
+    return {name: view._borrowed(name) for name in view._tensors()}  # noqa: SLF001
 
 
 def stored_in(view: View, name: str) -> Stored:

@@ -17,7 +17,7 @@ def test_a_flat_parameter_is_kept_once_for_all_tensors_in_it():
     with overwriting(torch.nn.Module()) as lent:
         lent.put(held, {name: torch.full((4,), -1.0) for name in held})
         assert (flat == -1).all()
-        assert sum(saved.raw.numel() for saved in lent._swap._saved.values()) == flat.numel()
+        assert sum(saved.numel() for saved in lent._swap._saved.values()) == flat.numel()
     assert torch.equal(flat, torch.arange(12.0))
 
 

@@ -71,7 +71,7 @@ def all_to_cpu(tensors: Mapping[str, Any]) -> dict[str, Any]:
 
 def memory_key(tensor: torch.Tensor) -> tuple[Any, ...]:
     """Returns a key that is equal for identical views of the same memory."""
-    return tensor.data_ptr() or id(tensor), tensor.device, tensor.dtype, tensor.shape, tensor.stride()
+    return tensor.data_ptr() or id(tensor), tensor.device, tensor.dtype, *tensor.shape, *tensor.stride()
 
 
 def copier(known: Iterable[tuple[torch.Tensor, torch.Tensor]] = ()) -> Callable[[torch.Tensor], torch.Tensor]:

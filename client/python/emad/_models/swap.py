@@ -10,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import weakref
 from collections.abc import Iterable
-from typing import NamedTuple
 
 import torch
 
@@ -21,17 +20,11 @@ from .._device.host_memory import HostCopy, HostMemory
 from .._device.pieces import in_pieces, memory_key, to_cpu
 from .._errors import Error
 from .._push.fences import fence_all
+from .._tensors import strides_of
 from .compiled import uncompiled
 from .modes import Modes
 from .modules import Place, is_unreadable
 from .param_gather import check_gathered
-
-
-class _Saved(NamedTuple):
-    memory: torch.Tensor  # The data of one of the model's tensors.
-    raw: torch.Tensor  # A backup of its original values.
-    is_in_stage: bool
-
 
 # All swaps that currently hold a backup, oldest first.
 _open: weakref.WeakValueDictionary[int, Swap] = weakref.WeakValueDictionary()
@@ -60,10 +53,14 @@ class Swap:
         self._on_device = on_device
         self._stage: HostCopy | None = None
         self._stage_used = 0
-        # Maps id(tensor) to the tensor, its original `.data` and its original memory_key().
-        self._tensors: dict[int, tuple[torch.Tensor, torch.Tensor, tuple[object, ...]]] = {}
+        self._flats: dict[torch.dtype, torch.Tensor] = {}  # The borrowed staging buffer, in each dtype.
+        # These are separate dicts, because the garbage collector would have to walk a tuple for each tensor.
+        self._tensors: dict[int, torch.Tensor] = {}  # By id(), like the next two.
+        self._data: dict[int, torch.Tensor] = {}  # Each tensor's original `.data`.
+        self._keys: dict[int, tuple[object, ...]] = {}  # Each tensor's original memory_key().
+        self._memory: dict[tuple[object, ...], torch.Tensor] = {}  # By memory_key(), so tied tensors appear once.
+        self._saved: dict[tuple[object, ...], torch.Tensor] = {}  # The backups of those.
         self._places: list[tuple[Place, torch.Tensor]] = []
-        self._saved: dict[tuple[object, ...], _Saved] = {}  # Keyed by memory_key(), so tied tensors appear once.
 
     def __enter__(self) -> Swap:  # noqa: PYI034  # typing.Self needs Python 3.11.
         return self
@@ -77,15 +74,18 @@ class Swap:
         If it is called again, the backup from the first call is kept.
         """
         pairs = list(pairs)
-        self.save(tensor for tensor, _ in pairs)
-        with torch.inference_mode():  # Inference tensors can be written only in inference mode.
-            upload.fill(_writable(tensor.data, value) for tensor, value in pairs)
+        self._put([tensor for tensor, _ in pairs], [value for _, value in pairs])
 
     def put_places(self, values: Iterable[tuple[Place, torch.Tensor]]) -> None:
         """Like put(), but restore() also reinstates buffer objects that were replaced, as by model.half()."""
-        found = [(place, place.raw(), value) for place, value in values]
-        self._places += [(place, tensor) for place, tensor, _ in found if place.is_buffer]
-        self.put((tensor, value) for _, tensor, value in found)
+        found = list(values)
+        self._places += [(place, place.raw()) for place, _ in found if place.is_buffer]
+        self._put([place.raw() for place, _ in found], [value for _, value in found])
+
+    def _put(self, tensors: list[torch.Tensor], values: list[torch.Tensor]) -> None:
+        self.save(tensors)
+        with torch.inference_mode():  # Inference tensors can be written only in inference mode.
+            upload.fill(_writable(tensor.data, value) for tensor, value in zip(tensors, values))
 
     def save(self, tensors: Iterable[torch.Tensor]) -> None:
         """Backs up tensors that the caller is about to overwrite."""
@@ -93,7 +93,9 @@ class Swap:
         torch.clear_autocast_cache()  # Autocast caches converted copies of the weights, which become stale.
         new: dict[tuple[object, ...], torch.Tensor] = {}
         for tensor in tensors:
-            _, memory, key = self._tensors.setdefault(id(tensor), (tensor, tensor.data, memory_key(tensor)))
+            memory = self._data.setdefault(id(tensor), tensor.data)
+            key = self._keys.setdefault(id(tensor), memory_key(tensor))
+            self._tensors[id(tensor)] = tensor
             if memory.numel() and key not in self._saved:
                 new[key] = _writable(memory, memory)[0]
         is_first_backup = bool(new) and not self._saved
@@ -103,17 +105,19 @@ class Swap:
         with torch.inference_mode():
             # Place the widest dtypes first, so that alignment needs no padding and the weights fit the staging buffer
             # exactly.
-            saved = {
-                key: self._place(memory)
-                for key, memory in sorted(new.items(), key=lambda item: -item[1].element_size())
-            }
-            for memory, raw, _ in saved.values():
-                for target, value in [(raw, memory)] if memory.is_cpu else in_pieces(raw, memory):
-                    target.copy_(value, non_blocking=not memory.is_cpu and has_streams(memory.device))
+            keys = sorted(new, key=lambda key: -new[key].element_size())
+            saved = {key: self._place(new[key]) for key in keys}
+            for key, raw in saved.items():
+                if (memory := new[key]).is_cpu:
+                    raw.copy_(memory)
+                    continue
+                for target, value in in_pieces(raw, memory):
+                    target.copy_(value, non_blocking=has_streams(memory.device))
         for device in filter(has_streams, {memory.device for memory in new.values()}):
             current_stream(device).synchronize()
         _open[id(self)] = self
         # Record the backups only when they are complete, so that restore() after Ctrl-C never writes garbage.
+        self._memory.update(new)
         self._saved.update(saved)
 
     def restore(self) -> None:
@@ -130,7 +134,7 @@ class Swap:
 
     def raw_of(self, tensor: torch.Tensor) -> torch.Tensor | None:
         """Returns the backup of a tensor, or None if this swap has none."""
-        return saved.raw if (saved := self._saved.get(memory_key(tensor))) is not None else None
+        return self._saved.get(memory_key(tensor))
 
     @uncompiled  # torch.compile in PyTorch 2.3 fails on the keys of _saved.
     def _write_back(self) -> None:
@@ -149,41 +153,41 @@ class Swap:
 
             with torch.inference_mode():
                 # Restore in reverse order, because where tensors overlap only the first backup has the original values.
-                upload.fill(
-                    (home(memory) if later else memory, raw) for memory, raw, _ in reversed(self._saved.values())
-                )
+                memories = map(self._memory.__getitem__, reversed(self._saved))
+                upload.fill(zip(map(home, memories) if later else memories, reversed(self._saved.values())))
             torch.clear_autocast_cache()
-        for tensor, memory, key in self._tensors.values():
-            if memory_key(tensor) != key:  # The with block has converted or moved the model.
-                tensor.data = memory
+        for number, tensor in self._tensors.items():
+            if memory_key(tensor) != self._keys[number]:  # The with block has converted or moved the model.
+                tensor.data = self._data[number]
         for place, tensor in self._places:
             place.keep(tensor)
-        self._tensors, self._places, self._saved = {}, [], {}
+        self._tensors, self._places, self._saved, self._memory, self._data, self._keys = {}, [], {}, {}, {}, {}
         _open.pop(id(self), None)
         self._end_loan()
 
-    def _place(self, memory: torch.Tensor) -> _Saved:
+    def _place(self, memory: torch.Tensor) -> torch.Tensor:
         """Allocates memory for the backup of a tensor."""
         if self._on_device:
-            return _Saved(memory, torch.empty_like(memory), False)
-        width = memory.element_size()
-        begin = -(-self._stage_used // width) * width
-        end = begin + memory.numel() * width
-        if self._stage is None or end > self._stage.memory.numel():
-            return _Saved(memory, torch.empty(memory.shape, dtype=memory.dtype, device="cpu"), False)
+            return torch.empty_like(memory)
+        width, shape = memory.element_size(), memory.shape
+        begin = -(-self._stage_used // width)
+        end = (begin + memory.numel()) * width
+        if self._stage is None or end > (room := self._stage.memory.numel()):
+            return torch.empty(shape, dtype=memory.dtype, device="cpu")
+        if (flat := self._flats.get(memory.dtype)) is None:
+            flat = self._flats[memory.dtype] = self._stage.memory[: room - room % width].view(memory.dtype)
         self._stage_used = end
-        return _Saved(memory, self._stage.memory[begin:end].view(memory.dtype).view_as(memory), True)
+        return flat.as_strided(shape, strides_of(shape), flat.storage_offset() + begin)
 
     def _vacate(self) -> None:
         """Moves the backups out of the borrowed staging buffer, which is needed for an update or is being freed."""
-        self._saved = {
-            key: _Saved(one.memory, one.raw.clone(), False) if one.is_in_stage else one
-            for key, one in self._saved.items()
-        }
+        begin = 0 if self._stage is None else self._stage.memory.data_ptr()
+        used = range(begin, begin + self._stage_used)
+        self._saved = {key: raw.clone() if raw.data_ptr() in used else raw for key, raw in self._saved.items()}
         self._end_loan()
 
     def _end_loan(self) -> None:
-        self._stage, self._stage_used = None, 0
+        self._stage, self._stage_used, self._flats = None, 0, {}
         if self._stages is not None:
             self._stages.end_loan(self._vacate)
 
@@ -225,7 +229,7 @@ def _writable(memory: torch.Tensor, value: torch.Tensor) -> tuple[torch.Tensor, 
     """Returns views of a tensor and its new value that copy_() accepts, even for complex or expanded tensors."""
     if memory.is_complex() and not value.is_complex():
         memory = torch.view_as_real(memory)
-    for dimension, stride in enumerate(memory.stride()):
+    for dimension, stride in () if memory.is_contiguous() else enumerate(memory.stride()):
         if stride == 0 and memory.shape[dimension] > 1:
             memory, value = memory.narrow(dimension, 0, 1), value.narrow(dimension, 0, 1)
     return memory, value

@@ -83,7 +83,7 @@ def held_of(places: Places, placement: Placement | None = None) -> dict[str, Hel
     for place in places.places:
         if id(place.table[place.key]) not in flat_parameters:
             name = canonical_name(place.name)
-            found[name] = flat.pop(name) if name in flat else _held(place)
+            found[name] = flat.pop(name) if name in flat else held_at(place)
             if placement is not None and name in placement:
                 found[name] = _with_parts(found[name], placement[name])
     return {**found, **flat}
@@ -141,7 +141,7 @@ def is_spread(module: torch.nn.Module) -> bool:
 def reshard(module: torch.nn.Module) -> None:
     """Frees parameters that were all-gathered for a forward pass, so that the next pass reads the shards again."""
     for child in layers_in(module):
-        if any(kind.__name__ == "FSDPModule" for kind in type(child).__mro__):
+        if hasattr(type(child), "reshard") and any(kind.__name__ == "FSDPModule" for kind in type(child).__mro__):
             child.reshard()
         handle = _handle_of(child)
         # `_local_shard` does not exist before the first forward pass.
@@ -175,7 +175,8 @@ def elements_of(module: torch.nn.Module, shape_in_ema: Callable[[str], Shape | N
     return found
 
 
-def _held(place: Place) -> Held:
+def held_at(place: Place) -> Held:
+    """Returns this rank's shard of a tensor that is not inside a flat parameter."""
     tensor = place.table[place.key]
     if is_dtensor(tensor):
         try:

@@ -6,7 +6,7 @@ import contextlib
 import copy
 import json
 import math
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any
 
 import torch
@@ -18,6 +18,7 @@ from .._device.pieces import to_cpu
 from .._errors import ManifestError
 from .._models.modes import Modes
 from .._models.modules import (
+    Place,
     Places,
     canonical_name,
     check_overlap,
@@ -31,9 +32,9 @@ from .._models.swap import Swap
 from .._warn import ModelWarning, warn
 from . import transfer
 from .boxes import Box, boxes_of, is_dtensor, local_of
-from .held import Held, by_key, held_for, held_of, reshard
+from .held import Held, by_key, held_at, held_for, held_of, is_spread, reshard
 from .node_boxes import NodeBox, Parts, cut, parts_of, put_together, values_in
-from .placement import Padded, Placement
+from .placement import Padded, Placement, is_placeable
 
 
 class Overwritten:
@@ -73,12 +74,16 @@ def load(
     `parts_in` returns the slices of one of the view's tensors. `metadata` is the EMA's safetensors metadata.
     """
     names = {without_fabric(name): name for name in view}
-    held = held_for(module, names)
-    keys = by_key(held).keys()
+    is_sharded = is_placeable(unwrap(module)) or is_spread(unwrap(module))
+    places = Places(unwrap(module))
+    # Describing shards would take longer than the copies of a model that has none.
+    whole = {} if is_sharded else {canonical_name(place.name): place for place in places.places}
+    held = held_for(module, names) if is_sharded or (strict and whole.keys() - names.keys()) else {}
+    keys = by_key(held).keys() if held else whole.keys()
     check_overlap(names, keys)
     # A Megatron pipeline stage has only some of the model's tensors, so extra tensors in the view are not errors.
     unknown = keys - names.keys() if any(one.placed for one in held.values()) else keys ^ names.keys()
-    unreadable = [canonical_name(one.name) for one in Places(unwrap(module)).left_out if is_unreadable(one.raw())]
+    unreadable = [canonical_name(one.name) for one in places.left_out if is_unreadable(one.raw())]
     if strict and (surplus := unknown - keys - set(unreadable)):
         name = min(surplus)
         raise ManifestError(
@@ -101,7 +106,20 @@ def load(
             ModelWarning,
         )
     with Modes(module).training():
-        _fill(held, {name: parts_in(names[name]) for name in keys if name in names})
+        if held:
+            _fill(held, {name: parts_in(names[name]) for name in keys if name in names})
+        else:
+            found = ((place, parts_in(names[name])) for name, place in whole.items() if name in names)
+            upload.fill(pair for place, parts in found for pair in _whole_pairs(place, parts))
+
+
+def _whole_pairs(place: Place, parts: Parts) -> Iterable[tuple[torch.Tensor, torch.Tensor]]:
+    own, (box, values) = place.table[place.key], parts[0]
+    if is_fixed(own):
+        return ()
+    if own.shape == box.shape == values.shape:
+        return [(own.detach(), values)]
+    return _pairs(held_at(place), "", own.detach(), {"": parts})
 
 
 def _why_dropped(name: str, held: Held, metadata: Mapping[str, str]) -> str:

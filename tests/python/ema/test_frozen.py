@@ -158,7 +158,7 @@ def test_a_single_element_written_through_data_is_found_in_time(client, name):
 
 def test_frozen_weights_stay_exact_in_every_version_and_through_a_restart(own_daemon):
     model = make_model()
-    with emad.Client(own_daemon.url, None) as client, emad.torch.ModelEMA(model, 0.999, 1, client=client) as ema:
+    with emad.Client(own_daemon.url, None) as client, emad.torch.ModelEMA(model, 0.999, tau=1, client=client) as ema:
         for step in range(12):
             train(model)
             ema.update(model)

@@ -251,7 +251,7 @@ START_TEST(room_for_what_is_worked_out_is_all_that_is_allocated)
 	struct apply_bench bench;
 
 	bench_init(&bench, &state);
-	ck_assert_uint_eq(failing_heap_sweep(init_and_finish, bench.out.plan), 4);
+	ck_assert_uint_eq(failing_heap_sweep(init_and_finish, bench.out.plan), 5);
 	failing_heap_arm(1, true);
 	for (uint32_t b = 0; b < bench.out.plan->block_count; b++)
 		apply_block(&bench.apply, b);

@@ -1,4 +1,4 @@
-"""Times each feature through each interface, on three models whose shapes come from a seed, and prints the rows as JSON.
+"""Times each feature through each interface, on three models from a seed, and prints the rows as JSON.
 
     build/frameworks/bin/python tests/bench/wide.py [--quick] [--seed N]
 

@@ -229,7 +229,7 @@ class View(Mapping):
         return flat if len(entry.shape) == 1 else flat.view(*entry.shape or [()])  # PyTorch parses numbers faster than a tuple
 
     def _borrowed(self, name: str) -> Any:
-        """As tensor(), with a fifth of the objects. Drop it before close(), which would otherwise copy the whole image."""
+        """As tensor(), but faster. Drop it before close(), which would otherwise copy the whole image."""
         entry = self._entries.get(name) if self._entries and self._handle is not None else None
         if entry is None or not entry.count or self._is_copy or self._served_dtype(entry) != entry.dtype:
             return self.tensor(name)

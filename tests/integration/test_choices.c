@@ -267,10 +267,19 @@ START_TEST(training_goes_back_in_three_ways)
 {
 	struct emad_trainer_options options = half_options;
 	struct emad_trainer *trainer = trained("back", &options, 4);
+	const double values[64] = {0};
+	const void *data[] = {values, values};
 	struct emad_trainer_info info;
 
 	emad_trainer_close(trainer);
 	options.start_step = 3;
+	trainer = trainer_of("back", &options);
+	FAILS(EMAD_EEXISTS, emad_push(trainer, 4, data, 0, -1, NULL));
+	FAILS(EMAD_EEXISTS, emad_push_begin(trainer, 4, data));
+	FAILS(EMAD_EEXISTS, emad_push_copy(trainer, 4, data, -1));
+	emad_trainer_close(trainer);
+
+	options.resume = EMAD_RESUME_REPLAY;
 	trainer = trainer_of("back", &options);
 	ck_assert_int_eq(push(trainer, 3, 1).outcome, EMAD_STALE);
 	emad_trainer_close(trainer);

@@ -102,6 +102,8 @@ def test_attributes_that_a_script_gives_a_wrapper_reach_the_averaged_module(clie
 def test_a_model_that_is_widened_later_gives_one_warning(client, name):
     model = nn.Linear(2, 2).bfloat16()
     with emad.torch.ModelEMA(model, name=name, client=client) as ema:
+        for _ in range(10):
+            ema.update(model)
         with pytest.warns(emad.ModelWarning, match="bfloat16"):
             ema.update(model.float())
         with warnings.catch_warnings():

@@ -113,7 +113,8 @@ def test_each_outage_costs_one_wait(own_daemon, monkeypatch, options):
             for _ in range(2 * WAIT_SECONDS):
                 ema.update(model)
                 with pytest.raises(emad.AwayError):
-                    ema.state_dict()
+                    ema.flush()
+                ema.state_dict()
             assert 0.5 <= time.monotonic() - began < WAIT_SECONDS
             own_daemon.start()
             ema.update(model)

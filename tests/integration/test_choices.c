@@ -267,7 +267,7 @@ START_TEST(training_goes_back_in_three_ways)
 {
 	struct emad_trainer_options options = half_options;
 	struct emad_trainer *trainer = trained("back", &options, 4);
-	const double values[64] = {0};
+	const double values[WIDTH] = {0};
 	const void *data[] = {values, values};
 	struct emad_trainer_info info;
 
@@ -367,6 +367,7 @@ START_TEST(an_ignored_push_warns_with_advice_that_works)
 	for (int restores = 0; restores <= 1; restores++) {
 		struct emad_trainer *trainer;
 
+		options.resume = EMAD_RESUME_REPLAY;
 		options.rewind = restores ? EMAD_REWIND_RESTORE : EMAD_REWIND_REFUSE;
 		trainer = trainer_of(model, &options);
 		OK(emad_seed(trainer, &seed, (const void *[]){saved, saved}, TIMEOUT_MS, NULL));

@@ -26,7 +26,7 @@ class OwnStatistics:
         self._places = {canonical_name(place.name): place for place in places}
         self._values = {name: _widened(place.raw()) for name, place in self._places.items()}
         self._rules: dict[str, str] = {}  # What the main profile does with each of them, such as "average" or "copy".
-        self._has_started = False
+        self._has_started = self._are_rules_known = False
 
     def over(self, view: Tensors) -> Tensors:
         """Returns the main profile's tensors with this rank's statistics."""
@@ -44,10 +44,12 @@ class OwnStatistics:
         if not self._places:
             return
         session, count = self._session, self._session.record.count
-        if not self._rules:
-            rows = (row for row in (session.show() or {}).get("tensors", ()) if row["name"] in self._places)
-            rules = ((row["name"], row["entries"].get(session.options.profile)) for row in rows)
+        if not self._are_rules_known:  # Rank 0 may not have registered the run yet.
+            rows = (session.show(with_tensors=True) or {}).get("tensors", ())
+            entries = {row["name"]: row["entries"].get(session.options.profile) for row in rows}
+            rules = ((name, entries.get(name, "average")) for name in self._places)
             self._rules = {name: rule for name, rule in rules if rule in ("average", "copy")}
+            self._are_rules_known = bool(entries)
         if before and not self._has_started:  # The run was resumed, and has this update too by now.
             read(self.start_from)
             return

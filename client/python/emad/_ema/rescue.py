@@ -58,7 +58,7 @@ class Rescue:
         if self.is_wanted and not (is_known or session.client.is_remote or session.topology.has_other_nodes):
             history = session.history()
             self._directory, self._lineage = history.get("directory") or "", history.get("lineage", "")
-            self._generation = session.record.generation
+            self._generation = session.record.generation if history else -1
 
     def covers(self, error: Error) -> bool:
         session, topology = self._session, self._session.topology

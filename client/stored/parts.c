@@ -6,6 +6,7 @@
 #include "client/files/input_file.h"
 #include "client/stored/posthoc_history.h"
 #include "proto/util/name.h"
+#include "proto/util/number.h"
 
 #include <dirent.h>
 #include <errno.h>
@@ -50,22 +51,6 @@ void parts_filter(struct parts *parts, uint32_t from, bool (*is_kept)(const stru
 	parts->count = kept;
 }
 
-/* A whole number in decimal digits and nothing else. */
-static bool number_parse(const char *text, uint64_t *ret_number)
-{
-	uint64_t number = 0;
-
-	if (!*text)
-		return false;
-	for (; *text; text++) {
-		if (*text < '0' || *text > '9' || __builtin_mul_overflow(number, UINT64_C(10), &number) ||
-		    __builtin_add_overflow(number, (uint64_t)(*text - '0'), &number))
-			return false;
-	}
-	*ret_number = number;
-	return true;
-}
-
 /* Copies a value of the metadata. Absent: NULL and no error. */
 static int value_copy(const struct safetensors *contents, const char *key, char **ret_value)
 {
@@ -92,7 +77,7 @@ static int part_fill(struct part *part, const struct safetensors *contents)
 		code = value_copy(contents, "emad.updates", &part->updates);
 	part->is_merged = part->schedule && strncmp(part->schedule, "merge:", strlen("merge:")) == 0 &&
 			  safetensors_metadata_number(contents, "emad.sources") > 1;
-	part->has_step = step && number_parse(step, &part->step);
+	part->has_step = step && number_scan(&step, &part->step) && !*step;
 	return code ? code : posthoc_history_break(safetensors_metadata_get(contents, "emad.history"), &part->break_step);
 }
 

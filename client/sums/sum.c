@@ -6,6 +6,7 @@
 #include "client/files/output_dtype.h"
 #include "client/sums/posthoc_weights.h"
 #include "proto/util/name.h"
+#include "proto/util/number.h"
 
 #include <errno.h>
 #include <inttypes.h>
@@ -46,19 +47,6 @@ int sum_request_check(const struct sum_request *request, struct reason *reason)
 	return code ? code : dtype_choose(request->dtype, &dtype, reason);
 }
 
-/* Writes five digits, with a point whatever the host program's locale says. */
-static void real_format(double value, char text[static NUMBER_BYTES])
-{
-	int exponent = value > 0 ? (int)floor(log10(value)) : 0;
-	long digits = value > 0 ? lround(value / pow(10, exponent) * 10000) : 0;
-
-	if (digits == 100000) {
-		digits = 10000;
-		exponent++;
-	}
-	snprintf(text, NUMBER_BYTES, "%ld.%04lde%d", digits / 10000, digits % 10000, exponent);
-}
-
 static int sum_write(const struct sum_request *request, const char *output, uint64_t *ret_file_bytes,
                      struct reason *reason)
 {
@@ -91,7 +79,7 @@ static int sum_write(const struct sum_request *request, const char *output, uint
 	if (newest->updates)
 		metadata[blend.metadata_count++] = (struct safetensors_metadata){"emad.updates", newest->updates};
 	if (!isnan(request->error)) {
-		real_format(request->error, error);
+		number_format(request->error, error);
 		metadata[blend.metadata_count++] = (struct safetensors_metadata){"emad.error", error};
 	}
 	code = dtype_choose(request->dtype, &blend.dtype, reason);

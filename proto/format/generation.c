@@ -11,6 +11,7 @@
 #include "proto/format/json_member.h"
 #include "proto/format/json_text.h"
 #include "proto/util/name.h"
+#include "proto/util/number.h"
 #include "proto/wire/layout.h"
 
 enum { DIGITS = 20, CHECKSUM_END_BYTES = 13 + 16 + 3 }; /* ,"checksum":"0123456789abcdef"} and a line feed */
@@ -22,14 +23,9 @@ void generation_name_write(const struct generation_name *name, char ret_text[GEN
 
 static bool digits_parse(const char *text, uint64_t *ret_number)
 {
-	uint64_t number = 0;
+	const char *end = text;
 
-	for (int i = 0; i < DIGITS; i++)
-		if (text[i] < '0' || text[i] > '9' || __builtin_mul_overflow(number, 10, &number) ||
-		    __builtin_add_overflow(number, (uint64_t)(text[i] - '0'), &number))
-			return false;
-	*ret_number = number;
-	return true;
+	return number_scan(&end, ret_number) && end == text + DIGITS;
 }
 
 bool generation_name_parse(const char *text, struct generation_name *ret_name)
@@ -48,7 +44,6 @@ bool generation_aside_parse(const char *text, struct generation_name *ret_name, 
 	static const char mark[] = ".bad-";
 	const char *time = text + GENERATION_NAME_BYTES - 1 + strlen(mark);
 	char name[GENERATION_NAME_BYTES];
-	uint64_t wall_s = 0;
 
 	if (strlen(text) <= GENERATION_NAME_BYTES - 1 + strlen(mark))
 		return false;
@@ -56,12 +51,7 @@ bool generation_aside_parse(const char *text, struct generation_name *ret_name, 
 	name[GENERATION_NAME_BYTES - 1] = '\0';
 	if (strncmp(text + GENERATION_NAME_BYTES - 1, mark, strlen(mark)) != 0 || !generation_name_parse(name, ret_name))
 		return false;
-	for (; *time >= '0' && *time <= '9'; time++)
-		if (__builtin_mul_overflow(wall_s, 10, &wall_s) ||
-		    __builtin_add_overflow(wall_s, (uint64_t)(*time - '0'), &wall_s))
-			return false;
-	*ret_wall_s = wall_s;
-	return *time == '\0';
+	return number_scan(&time, ret_wall_s) && *time == '\0';
 }
 
 int generation_compare(const struct generation_name *a, const struct generation_name *b)

@@ -45,7 +45,7 @@ bool nearest_is_close(const char *word, const char *name)
 	return edit_distance(word, name) <= (bytes < NEAREST_BYTES_MAX ? bytes : NEAREST_BYTES_MAX) / 3;
 }
 
-static const char *nearest_find(const char *word, const char *const *names, bool must_be_close)
+const char *nearest_close(const char *word, const char *const *names)
 {
 	unsigned nearest_distance = UINT_MAX;
 	const char *nearest = NULL;
@@ -53,22 +53,12 @@ static const char *nearest_find(const char *word, const char *const *names, bool
 	for (; *names; names++) {
 		unsigned distance = word[0] && strncmp(word, *names, strlen(word)) == 0 ? 0 : edit_distance(word, *names);
 
-		if (distance < nearest_distance && (!must_be_close || nearest_is_close(word, *names))) {
+		if (distance < nearest_distance && nearest_is_close(word, *names)) {
 			nearest_distance = distance;
 			nearest = *names;
 		}
 	}
 	return nearest;
-}
-
-const char *nearest_name(const char *word, const char *const *names)
-{
-	return nearest_find(word, names, false);
-}
-
-const char *nearest_close(const char *word, const char *const *names)
-{
-	return nearest_find(word, names, true);
 }
 
 struct nearest_hint nearest_hint(const char *name)

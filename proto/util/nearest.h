@@ -11,13 +11,10 @@ enum { NEAREST_BYTES_MAX = 64 }; /* of a word; what is behind is not compared */
 /* Levenshtein's distance: letters to change, add or drop. */
 unsigned edit_distance(const char *a, const char *b);
 
-/* The nearest of some names, ended by NULL; a name that begins with the word counts as nearest of all. NULL for none. */
-const char *nearest_name(const char *word, const char *const *names);
-
 /* Whether a name begins with the word in any case, or differs by two swapped letters, or in at most a third of them. */
 bool nearest_is_close(const char *word, const char *name);
 
-/* As nearest_name, among the names that are close. */
+/* The nearest of the names that are close, or NULL. `names` ends with NULL. One that begins with the word is nearest. */
 const char *nearest_close(const char *word, const char *const *names);
 
 /* " did you mean 'NAME'?", or "" if the name is NULL or empty. */

@@ -6,6 +6,7 @@
 
 #include <locale.h>
 #include <stdbool.h>
+#include <stdint.h>
 
 enum {
 	NUMBER_BYTES_MAX = 40,       /* of a number as it is printed: at most "-1.2345678901234567e-308" and its NUL */
@@ -26,6 +27,9 @@ static inline bool number_is_digit(char c)
  * Too large a number is read as infinity. False otherwise, *ret_number untouched.
  */
 bool number_parse(const char *text, double *ret_number);
+
+/* Reads decimal digits, and moves *text past them. False: there are none, or they mean too much, and give UINT64_MAX. */
+bool number_scan(const char **text, uint64_t *ret_number);
 
 /* The fewest digits that parse back to the same double; whole numbers up to 1e15 in full; "inf" for infinity. */
 void number_format(double number, char text[static NUMBER_BYTES_MAX]);

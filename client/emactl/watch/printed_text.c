@@ -101,7 +101,7 @@ void printed_text_clean(char *text, size_t bytes)
 {
 	char *to = text;
 
-	/* Without its NULs, ASCII in UTF-16 is readable, too. */
+	/* A NUL would hide all that follows it. */
 	for (size_t i = 0; i < bytes; i++)
 		if (text[i])
 			*to++ = text[i];

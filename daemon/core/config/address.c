@@ -3,8 +3,9 @@
  */
 #include "daemon/core/config/address.h"
 
+#include "proto/util/number.h"
+
 #include <arpa/inet.h>
-#include <ctype.h>
 #include <string.h>
 
 enum { ONE_BYTES_MAX = 64 };
@@ -12,17 +13,10 @@ enum { ONE_BYTES_MAX = 64 };
 /* The digits of a port, to the end. */
 static bool port_read(const char *text, uint16_t *ret_port)
 {
-	unsigned long port = 0;
+	uint64_t port;
 
-	if (!*text)
+	if (!number_scan(&text, &port) || *text || port > UINT16_MAX)
 		return false;
-	for (; *text; text++) {
-		if (!isdigit((unsigned char)*text))
-			return false;
-		port = port * 10 + (unsigned long)(*text - '0');
-		if (port > UINT16_MAX)
-			return false;
-	}
 	*ret_port = (uint16_t)port;
 	return true;
 }

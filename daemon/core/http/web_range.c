@@ -3,6 +3,8 @@
  */
 #include "daemon/core/http/web_range.h"
 
+#include "proto/util/number.h"
+
 #include <ctype.h>
 #include <string.h>
 
@@ -33,18 +35,11 @@ static bool tag_is_listed(const char *list, const char *tag, bool weak)
 }
 
 /* Reads a number of at least one digit. One that is too large becomes UINT64_MAX. */
-static bool number_read(const char **at, uint64_t *ret_number)
+static bool offset_read(const char **at, uint64_t *ret_number)
 {
-	uint64_t number = 0;
+	const char *begin = *at;
 
-	if (!isdigit((unsigned char)**at))
-		return false;
-	for (; isdigit((unsigned char)**at); (*at)++)
-		if (__builtin_mul_overflow(number, 10, &number) ||
-		    __builtin_add_overflow(number, (uint64_t)(**at - '0'), &number))
-			number = UINT64_MAX;
-	*ret_number = number;
-	return true;
+	return number_scan(at, ret_number) || *at != begin;
 }
 
 /* "bytes=0-99", "bytes=100-", "bytes=-100". */
@@ -57,10 +52,10 @@ static enum web_outcome range_choose(const char *text, uint64_t byte_count, uint
 		if (tolower((unsigned char)*text) != *unit)
 			return WEB_WHOLE;
 	text += strspn(text, " \t");
-	has_first = number_read(&text, &first);
+	has_first = offset_read(&text, &first);
 	if (*text++ != '-')
 		return WEB_WHOLE;
-	has_last = number_read(&text, &last);
+	has_last = offset_read(&text, &last);
 	text += strspn(text, " \t");
 	if (*text || (!has_first && !has_last) || (has_first && has_last && last < first))
 		return WEB_WHOLE;

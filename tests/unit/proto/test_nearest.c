@@ -44,15 +44,14 @@ START_TEST(finds_what_was_meant)
 	static const char *const none[] = { NULL };
 	char longest[1000];
 
-	ck_assert_str_eq(nearest_name("slot", names), "slots");
-	ck_assert_str_eq(nearest_name("stagse", names), "stages");
-	ck_assert_str_eq(nearest_name("model", names), "models-max"); /* it begins so */
-	ck_assert_str_eq(nearest_name("memory-mx", names), "memory-max");
-	ck_assert_str_eq(nearest_name("", names), "slots");
-	ck_assert_ptr_null(nearest_name("slots", none));
+	ck_assert_str_eq(nearest_close("slot", names), "slots");
+	ck_assert_str_eq(nearest_close("stagse", names), "stages");
+	ck_assert_str_eq(nearest_close("model", names), "models-max"); /* it begins so */
+	ck_assert_str_eq(nearest_close("memory-mx", names), "memory-max");
+	ck_assert_ptr_null(nearest_close("slots", none));
 	memset(longest, 'z', sizeof longest - 1);
 	longest[sizeof longest - 1] = '\0';
-	ck_assert_ptr_nonnull(nearest_name(longest, names));
+	ck_assert_ptr_null(nearest_close(longest, names));
 }
 END_TEST
 

@@ -7,7 +7,6 @@
 #include "client/connection/wait.h"
 #include "client/files/output_dtype.h"
 #include "client/view/view_inner.h"
-#include "proto/format/own_names.h"
 #include "proto/tensor/convert.h"
 #include "proto/util/sentence.h"
 
@@ -142,7 +141,7 @@ static int view_named_entry(struct emad_view *view, const char *name, const stru
 	code = view_parse(view, reason);
 	if (code)
 		return code;
-	*ret_entry = own_names_find(view->tensors, NULL, name);
+	*ret_entry = safetensors_find(view->tensors, name);
 	return *ret_entry ? 0 : reason_set(reason, -ENOENT,
 					   "model '%s' has no tensor '%s' in this EMA",
 					   view->model, name);

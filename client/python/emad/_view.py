@@ -413,7 +413,7 @@ class View(Mapping):
 
     def _read(self, name: str, entry: _Entry, served: str, address: int) -> None:
         """Has the library convert a tensor into memory at that address."""
-        byte_count = entry.count * DTYPES[served][1]
+        byte_count, name = entry.count * DTYPES[served][1], self._stored_name(name)
         with self._lock:
             _library.check(
                 self._library.emad_view_read_named(self._open_handle(), name.encode(), self._served, address, byte_count)

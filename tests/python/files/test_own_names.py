@@ -58,6 +58,10 @@ def test_readers_get_the_models_own_names(daemon, client, name, run, tmp_path, k
         view.load_into(other)
         assert_is_state(other.state_dict(), model)
         assert_is_state(emad.migrate.export(view, "state-dict"), model)
+    last = list(model.state_dict())[-1]
+    with client.view(name, dtype=torch.float64) as view, client.view(name, tensors=[last]) as part:
+        assert_is_state({key: one.float() for key, one in view.state_dict().items()}, model)
+        assert list(part) == [last]
     base = tmp_path / "base"
     base.mkdir()
     safetensors.save_file({key: one + 1 for key, one in model.state_dict().items()}, base / "model.safetensors")

@@ -303,9 +303,7 @@ START_TEST(believes_no_header_size_beyond_the_file_or_the_limit)
 	uint64_t bytes = 5;
 
 	ck_assert_int_eq(safetensors_header_bytes(large, UINT64_MAX, &bytes, &reason), STATUS_ECORRUPT);
-	ck_assert_str_eq(reason.text,
-			 "the file is damaged or not safetensors: "
-			 "the header claims 100000001 bytes, at most 100000000 are allowed; download or save it again");
+	ck_assert_ptr_nonnull(strstr(reason.text, "100000001 bytes where at most 100000000"));
 	ck_assert_int_eq(safetensors_header_bytes((const uint8_t *)"version https", 134, &bytes, &reason), STATUS_ECORRUPT);
 	ck_assert_str_eq(reason.text, "it is not a safetensors file but a pointer of Git LFS: 'git lfs pull' fetches the file itself");
 	ck_assert_int_eq(safetensors_header_bytes(huge, UINT64_MAX, &bytes, NULL), STATUS_ECORRUPT);

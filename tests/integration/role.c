@@ -255,6 +255,7 @@ static bool trainer_open(struct trainer_role *role)
 		.profiles = role_profiles,
 		.profile_count = ROLE_PROFILE_COUNT,
 		.rank = role->rank,
+		.resume = EMAD_RESUME_REPLAY,
 		.world = role->world,
 		.timeout_ms = CALL_MAX_MS,
 	};

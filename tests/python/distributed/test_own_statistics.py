@@ -33,6 +33,8 @@ def play(make, attribute, method, decay):
                 dist.all_reduce(statistic)
                 statistic.div_(2)
             torch.testing.assert_close(getattr(ema, attribute)[1].running_mean, expected)
+        ema.state_dict()  # Rank 0 sends its reduced statistics to the daemon, from which the other's state comes.
+        dist.barrier()
         state, saved = copy.deepcopy(ema.state_dict()), expected.clone()
         dist.barrier()
         train()

@@ -252,7 +252,7 @@ static void place_print(const struct typed *typed, const char *prefix, const cha
 	static const char *const DTYPES_SERVED[] = {"f64", "f32", "f16", "bf16", "f8_e4m3", "f8_e5m2", NULL};
 	static const char *const SHAPES[] = {"linear", "minus-sqrt", "uniform", NULL};
 
-	if (strcmp(place, "MODEL") == 0)
+	if (strcmp(place, "MODEL") == 0 || strcmp(place, "PATTERN") == 0)
 		models_print(typed, prefix);
 	else if (strcmp(place, "MODEL[:PROFILE]") == 0)
 		model_profiles_print(typed);
@@ -266,7 +266,7 @@ static void place_print(const struct typed *typed, const char *prefix, const cha
 		schedules_print(typed, prefix);
 	else if (strcmp(place, "FILE") == 0 || strcmp(place, "PATH") == 0)
 		puts(":files");
-	else if (strcmp(place, "DIR") == 0 || strcmp(place, "BASE") == 0 || strcmp(place, "LOCAL") == 0)
+	else if (strstr(place, "DIR") || strcmp(place, "BASE") == 0 || strcmp(place, "LOCAL") == 0)
 		puts(":folders");
 	else if (strcmp(place, "DTYPE") == 0)
 		words_print(typed, prefix, DTYPES_SERVED);

@@ -116,3 +116,31 @@ const json_t *best_score_abandoned(const json_t *report, const char *metric)
 	}
 	return best;
 }
+
+static int version_add(json_t *versions, const json_t *score, const char *metric)
+{
+	const char *name = text_at(score, "model");
+
+	return name[0] ? json_object_set_new(versions, name, json_string(metric)) : 0;
+}
+
+json_t *best_score_versions(const json_t *report)
+{
+	json_t *versions = json_object(), *metric;
+	const char *name;
+	int code = 0;
+
+	json_object_foreach(json_object_get(report, "scores"), name, metric)
+	{
+		const json_t *best = json_object_get(metric, "best"), *extremes = json_object_get(metric, "extremes");
+
+		code |= version_add(versions, best, name) |
+			version_add(versions, json_object_get(best, "fallback"), name);
+		for (size_t i = 0; i < json_array_size(extremes); i++)
+			code |= version_add(versions, json_array_get(extremes, i), name);
+	}
+	if (code == 0)
+		return versions;
+	json_decref(versions);
+	return NULL;
+}

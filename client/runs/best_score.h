@@ -24,5 +24,8 @@ struct best_request {
 int best_score_find(const json_t *report, const struct best_request *request, struct best *ret_best,
 		    struct reason *reason);
 
+/* Returns an object that maps the name of each best version on disk to one of its metrics, or NULL without memory. */
+json_t *best_score_versions(const json_t *report);
+
 /* Returns the best score that only abandoned steps have, if it is better than the run's, or NULL. */
 const json_t *best_score_abandoned(const json_t *report, const char *metric);

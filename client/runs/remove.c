@@ -1,6 +1,6 @@
 /*
- * Removes a name from the client's daemon. In a shared state directory it also removes the other nodes' shards and
- * copies (spread_run.h). It asks a daemon of each node's directory to delete the files, so that the usual rules for
+ * Removes or prunes a name at the client's daemon. In a shared state directory that includes the other nodes' shards
+ * and copies (spread_run.h). It asks a daemon of each node's directory to delete the files, so that the usual rules for
  * claims and marked checkpoints apply.
  */
 #include "client/runs/remove.h"
@@ -22,10 +22,10 @@ struct removal {
 	const char *model;
 	int timeout_ms;
 	struct shared_home home;
-	json_t *list; /* owned; the daemon's models before the removal; NULL: the name has no copies */
-	bool is_dry_run;
-	bool has_removed;     /* At least one daemon has removed something. */
-	uint64_t freed_bytes; /* the memory that the daemons have freed */
+	json_t *list;           /* owned; the daemon's models before the removal; NULL: the name has no copies */
+	struct request request; /* without the model */
+	bool has_removed;       /* At least one daemon has removed something. */
+	uint64_t freed_bytes;   /* the memory, or after a prune the disk space, that the daemons have freed */
 	struct reason reason;
 };
 
@@ -34,20 +34,15 @@ typedef int removal_step(struct removal *removal, struct emad_client *client, co
 static int name_remove(struct removal *removal, struct emad_client *client, const char *name)
 {
 	const int64_t deadline_ms = client_deadline(client_timeout(client, removal->timeout_ms));
-	struct request request = {.operation = OP_REMOVE};
+	struct request request = removal->request;
 	struct client_answer answer;
 	int code;
 
 	request_set(&request, model, text_of(name));
 	request_set(&request, client, client->id);
-	/* An older daemon ignores dry_run. It deletes nothing either, because no run has the id 0. */
-	if (removal->is_dry_run) {
-		request_set(&request, dry_run, true);
-		request_set(&request, run, 0);
-	}
 	code = client_ask(client, &request, deadline_ms, &answer, &removal->reason);
 	if (code)
-		return removal->is_dry_run && code == STATUS_ENOVERSION ? 0 : code;
+		return request.present & REQUEST_HAS(run) && code == STATUS_ENOVERSION ? 0 : code;
 	removal->has_removed = true;
 	removal->freed_bytes += answer.reply.freed_bytes;
 	client_answer_finish(&answer);
@@ -73,7 +68,7 @@ static int idle_check(struct removal *removal, struct emad_client *client, const
 
 	if (host || member_number(row, "ranks_attached", 0) > 0)
 		code = reason_set(&removal->reason, STATUS_EBUSY,
-				  "'%s' is in use on %s, so nothing was removed: wait for that job to end",
+				  "'%s' is in use on %s, so nothing was deleted: wait for that job to end",
 				  removal->model, host ? host : "this host");
 	json_decref(list);
 	return code;
@@ -172,13 +167,30 @@ static int removal_run(struct removal *removal)
 
 int remove_check(struct emad_client *client, const char *model, int timeout_ms)
 {
-	return removal_run(
-		&(struct removal){.client = client, .model = model, .timeout_ms = timeout_ms, .is_dry_run = true});
+	struct removal removal = {client, model, timeout_ms, .request = {.operation = OP_REMOVE}};
+
+	/* An older daemon ignores dry_run. It deletes nothing either, because no run has the id 0. */
+	request_set(&removal.request, dry_run, true);
+	request_set(&removal.request, run, 0);
+	return removal_run(&removal);
+}
+
+int remove_spares(struct emad_client *client, const char *model, const struct prune_options *options,
+		  uint64_t *ret_freed_bytes)
+{
+	struct removal removal = {client, model, options->timeout_ms, .request = {.operation = OP_PRUNE}};
+	int code;
+
+	request_set(&removal.request, dry_run, options->is_dry_run);
+	request_set(&removal.request, snapshots, options->takes_snapshots);
+	code = removal_run(&removal);
+	*ret_freed_bytes = removal.freed_bytes;
+	return code;
 }
 
 int emad_remove(struct emad_client *client, const char *model, int timeout_ms, uint64_t *ret_freed_bytes)
 {
-	struct removal removal = {.client = client, .model = model, .timeout_ms = timeout_ms};
+	struct removal removal = {client, model, timeout_ms, .request = {.operation = OP_REMOVE}};
 	const int code = removal_run(&removal);
 
 	if (code == 0 && ret_freed_bytes)

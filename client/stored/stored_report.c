@@ -69,19 +69,19 @@ static json_t *dropped_rows(const struct stored_checkpoint *checkpoint)
 	return NULL;
 }
 
-static json_t *report_of(const struct stored_run *run, const struct score_table *table)
+static json_t *report_of(const struct stored_run *run, json_t *scores)
 {
 	const struct stored_manifest *manifest = run->nodes->head->manifest;
 	json_t *missed_step = manifest->missed_step > 0 ? json_integer((json_int_t)manifest->missed_step) : json_null();
 
-	return json_pack("{ss sI sI sb sI sI so so so so}", "model", run->model, "step",
+	return json_pack("{ss sI sI sb sI sI so so so sO}", "model", run->model, "step",
 			 (json_int_t)manifest->summary.name.step, "updates", (json_int_t)manifest->summary.updates,
 			 "closed", manifest->is_closed, "refused", (json_int_t)manifest->refused, "lost",
 			 (json_int_t)manifest->lost, "missed_step", missed_step, "profiles", profile_rows(manifest),
-			 "tensors", dropped_rows(run->nodes->head), "scores", score_table_report(table, run->model));
+			 "tensors", dropped_rows(run->nodes->head), "scores", json_object_get(scores, "scores"));
 }
 
-static int report_make(const struct stored_run *run, char **ret_json)
+json_t *stored_run_scores(const struct stored_run *run)
 {
 	struct score_table table = {.rows = NULL};
 	json_t *report;
@@ -93,10 +93,18 @@ static int report_make(const struct stored_run *run, char **ret_json)
 		if (stored_run_steps(run, node, &step_max))
 			code = score_table_add_stored(&table, run, node);
 	}
-	report = code ? NULL : report_of(run, &table);
+	report = code ? NULL : json_pack("{so}", "scores", score_table_report(&table, run->model));
+	score_table_finish(&table);
+	return report;
+}
+
+static int report_make(const struct stored_run *run, char **ret_json)
+{
+	json_t *scores = stored_run_scores(run), *report = scores ? report_of(run, scores) : NULL;
+
 	*ret_json = json_text(report);
 	json_decref(report);
-	score_table_finish(&table);
+	json_decref(scores);
 	return *ret_json ? 0 : -ENOMEM;
 }
 

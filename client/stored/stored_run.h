@@ -90,3 +90,6 @@ int stored_snapshots_add(struct parts *parts, const char *directory, const char 
  * Returns 0, STATUS_ENOVERSION if there is no checkpoint yet, or an error of stored_run_open.
  */
 int stored_report(const char *directory, const char *model, char **ret_json, struct reason *reason);
+
+/* Returns a report with only the member "scores" of a run that has a checkpoint, or NULL without memory. */
+json_t *stored_run_scores(const struct stored_run *run);

@@ -10,6 +10,7 @@
 
 #include <errno.h>
 #include <inttypes.h>
+#include <jansson.h>
 #include <math.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -47,6 +48,26 @@ int sum_request_check(const struct sum_request *request, struct reason *reason)
 	return code ? code : dtype_choose(request->dtype, &dtype, reason);
 }
 
+/* Names each input by its run, or else by its file without the directory, which may be private. The caller frees it. */
+static char *inputs_text(const struct parts *parts)
+{
+	json_t *inputs = json_array();
+	char *text;
+	int code = 0;
+
+	for (const struct part *part = parts->items; part < parts->items + parts->count; part++) {
+		const char *name = part->model ? part->model : basename(part->path);
+
+		code |= json_array_append_new(inputs, json_pack("{s:s?, s:s*, s:o*, s:f}", "name", utf8_check(name, strlen(name)) ? name : NULL,
+		                                                "profile", part->profile, "step",
+		                                                part->has_step ? json_integer((json_int_t)part->step) : NULL,
+		                                                "weight", part->weight));
+	}
+	text = code ? NULL : json_dumps(inputs, JSON_COMPACT | JSON_REAL_PRECISION(6));
+	json_decref(inputs);
+	return text;
+}
+
 static int sum_write(const struct sum_request *request, const char *output, uint64_t *ret_file_bytes,
                      struct reason *reason)
 {
@@ -60,11 +81,15 @@ static int sum_write(const struct sum_request *request, const char *output, uint
 		.open_count = request->open_files_max, .metadata = metadata, .progress = request->progress,
 		.context = request->context,
 	};
+	char *names = inputs_text(parts);
 	uint32_t used_count = 0;
 	int code;
 
-	if (!inputs)
+	if (!inputs || !names) {
+		free(inputs);
+		free(names);
 		return -ENOMEM;
+	}
 	for (uint32_t i = 0; i < parts->count; i++) {
 		inputs[i] = (struct blend_input){.path = parts->items[i].path, .shards = &parts->items[i].shards, .weight = parts->items[i].weight};
 		used_count += inputs[i].weight != 0;
@@ -74,6 +99,7 @@ static int sum_write(const struct sum_request *request, const char *output, uint
 	metadata[blend.metadata_count++] = (struct safetensors_metadata){"emad.profile", request->profile};
 	metadata[blend.metadata_count++] = (struct safetensors_metadata){"emad.schedule", request->schedule};
 	metadata[blend.metadata_count++] = (struct safetensors_metadata){"emad.sources", sources};
+	metadata[blend.metadata_count++] = (struct safetensors_metadata){"emad.inputs", names};
 	if (newest->has_step)
 		metadata[blend.metadata_count++] = (struct safetensors_metadata){"emad.step", step};
 	if (newest->updates)
@@ -86,6 +112,7 @@ static int sum_write(const struct sum_request *request, const char *output, uint
 	if (code == 0)
 		code = (request->write ? request->write : blend_write)(&blend, output, ret_file_bytes, reason);
 	free(inputs);
+	free(names);
 	return code;
 }
 

@@ -276,13 +276,20 @@ uint64_t image_data_offset(const uint8_t *image)
 	return HEADER_SIZE_BYTES + json_bytes;
 }
 
+void image_checksum_replace(uint8_t *header, uint64_t covered_bytes, uint64_t checksum)
+{
+	char member[CHECKSUM_MEMBER_BYTES + 1];
+
+	snprintf(member, sizeof(member), CHECKSUM_BEGIN "%016" PRIx64 CHECKSUM_END, checksum);
+	memcpy(header + covered_bytes, member, CHECKSUM_MEMBER_BYTES);
+}
+
 uint8_t *image_header_with_checksum(const uint8_t *image, uint64_t image_bytes, uint64_t *ret_bytes)
 {
 	const uint64_t data_offset = image_data_offset(image), kept = image_header_end(image, data_offset) - strlen("}}");
 	const uint64_t bytes = data_offset + (kept + CHECKSUM_MEMBER_BYTES > data_offset ? IMAGE_PAGE_BYTES : 0);
 	uint8_t *header = aligned_alloc(IMAGE_PAGE_BYTES, bytes);
 	struct layout_sum *sum = header ? layout_sum_begin() : NULL;
-	char member[CHECKSUM_MEMBER_BYTES + 1];
 
 	if (!sum) {
 		free(header);
@@ -293,8 +300,7 @@ uint8_t *image_header_with_checksum(const uint8_t *image, uint64_t image_bytes, 
 	safetensors_write_size(header, bytes - HEADER_SIZE_BYTES);
 	layout_sum_add(sum, header, kept);
 	layout_sum_add(sum, image + data_offset, image_bytes - data_offset);
-	snprintf(member, sizeof(member), CHECKSUM_BEGIN "%016" PRIx64 CHECKSUM_END, layout_sum_end(sum));
-	memcpy(header + kept, member, CHECKSUM_MEMBER_BYTES);
+	image_checksum_replace(header, kept, layout_sum_end(sum));
 	*ret_bytes = bytes;
 	return header;
 }
@@ -310,4 +316,24 @@ uint64_t image_checksum_find(const uint8_t *header, uint64_t data_offset, uint64
 		return 0;
 	*ret_checksum = strtoull(member + strlen(CHECKSUM_BEGIN), NULL, 16);
 	return end - CHECKSUM_MEMBER_BYTES;
+}
+
+bool image_header_rename(uint8_t *header, uint64_t data_offset, const char *model)
+{
+	/* As in image_branch, nothing else can look like this. A model's name needs no escapes. */
+	static const char key[] = "\"emad.model\":\"";
+	uint8_t *const end = header + image_header_end(header, data_offset), *const limit = header + data_offset;
+	uint8_t *name = memmem(header, (size_t)(end - header), key, strlen(key));
+	const uint8_t *rest = name ? memchr(name + strlen(key), '"', (size_t)(end - name) - strlen(key)) : NULL;
+	const size_t bytes = strlen(model), rest_bytes = rest ? (size_t)(end - rest) : 0;
+
+	if (!rest)
+		return true;
+	name += strlen(key);
+	if (bytes + rest_bytes > (size_t)(limit - name))
+		return false;
+	memmove(name + bytes, rest, rest_bytes);
+	memcpy(name, model, bytes);
+	memset(name + bytes + rest_bytes, ' ', (size_t)(limit - name) - bytes - rest_bytes);
+	return true;
 }

@@ -15,6 +15,7 @@
  */
 #pragma once
 
+#include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 
@@ -87,6 +88,12 @@ uint8_t *image_header_with_checksum(const uint8_t *image, uint64_t image_bytes, 
 
 /* Reads that checksum. Returns how many of the header's bytes it covers, or 0 if the header does not end with one. */
 uint64_t image_checksum_find(const uint8_t *header, uint64_t data_offset, uint64_t *ret_checksum);
+
+/* Replaces the checksum that image_checksum_find has found behind so many bytes. */
+void image_checksum_replace(uint8_t *header, uint64_t covered_bytes, uint64_t checksum);
+
+/* Gives the model another name in the metadata, if they have one. False: the header has no room for it. */
+bool image_header_rename(uint8_t *header, uint64_t data_offset, const char *model);
 
 /* The size of the header of an image, with the bytes that give it. */
 uint64_t image_data_offset(const uint8_t *image);

@@ -45,6 +45,7 @@ import rows_readers  # noqa: E402
 import rows_service  # noqa: E402
 import rows_shared  # noqa: E402
 import rows_steps  # noqa: E402
+import rows_sweep  # noqa: E402
 import rows_teacher  # noqa: E402
 import rows_tensors  # noqa: E402
 import rows_trainer  # noqa: E402
@@ -83,6 +84,7 @@ GROUPS: Dict[str, Callable[[bool], List[Row]]] = {
     "publish": rows_publish.rows,
     "requests": rows_service.requests,
     "history": rows_history.rows,
+    "sweep": rows_sweep.rows,
     "network": rows_service.network,
     "http": rows_http.rows,
     "host": rows_memory.rows,
@@ -101,6 +103,7 @@ TITLES = {
     "flat": "By size", "ranks": "Processor time of sharded models",
     "publish": "Averages for inference engines", "requests": "Requests",
     "history": "The daemon's processor time after a long history", "network": "Network", "http": "HTTP",
+    "sweep": "The runs of a sweep",
 }  # fmt: skip
 IN_FULL = ("steps", "run", "host", "c")  # groups whose rows without a goal are on the page, too
 RESULTS = ROOT / "tests" / "bench" / "RESULTS.md"

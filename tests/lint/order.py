@@ -53,6 +53,7 @@ FOLDERS = {
         "requests",
         "tensors",
         "files",
+        "copy",
         "watch",
         "publish",
         "verify",

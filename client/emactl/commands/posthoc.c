@@ -7,7 +7,7 @@
 #include "client/emactl/emactl.h"
 
 #include "client/emactl/commands/sum_report.h"
-#include "client/emactl/files/torch_file.h"
+#include "client/emactl/files/sum_output.h"
 #include "client/emactl/requests/snapshots.h"
 #include "client/emactl/terminal/file_progress.h"
 #include "client/emactl/terminal/format_number.h"
@@ -29,6 +29,8 @@ enum {
 	POSTHOC_FROM,
 	POSTHOC_FILES,
 	POSTHOC_DTYPE,
+	POSTHOC_LIKE,
+	POSTHOC_SKIP,
 	POSTHOC_DRY_RUN,
 };
 
@@ -41,6 +43,8 @@ static const struct command_option POSTHOC_OPTIONS[] = {
 	[POSTHOC_FROM] = {"from", 0, "DIR", "the snapshots, or state directories (default: as the daemon says)"},
 	[POSTHOC_FILES] = {"files", 0, NULL, "the arguments are snapshots or exported files; needs no daemon"},
 	[POSTHOC_DTYPE] = {"dtype", 'd', "DTYPE", "f64, f32, f16, bf16, f8_e4m3 or f8_e5m2 (default: as in the snapshots)"},
+	[POSTHOC_LIKE] = {"like", 'L', "BASE", "write a directory like this Hugging Face model instead of a file"},
+	[POSTHOC_SKIP] = LIKE_OPTION_SKIP,
 	[POSTHOC_DRY_RUN] = {"dry-run", 'n', NULL, "only show the weights, write nothing"},
 	{0},
 };
@@ -49,6 +53,7 @@ static const struct command_option POSTHOC_OPTIONS[] = {
 struct posthoc {
 	struct snapshots snapshots;
 	struct emad_posthoc_options options;
+	struct sum_output output;
 };
 
 /* ---- the report ----------------------------------------------------------------------------------------------- */
@@ -124,12 +129,12 @@ static int posthoc_make(const struct emactl *emactl, const struct posthoc *posth
 		file_progress_begin(&copying, emactl);
 		options.progress = file_progress_progress;
 		options.context = &copying;
-		code = emad_posthoc(posthoc->snapshots.paths, posthoc->snapshots.path_count, torch_file_staged(report.file).path,
+		code = emad_posthoc(posthoc->snapshots.paths, posthoc->snapshots.path_count, posthoc->output.staged.path,
 		                    &options, &sum);
 		file_progress_end(&copying, code);
 		if (code)
 			return file_progress_error(emactl, code);
-		status = torch_file_finish(emactl, report.file, &sum->file_bytes);
+		status = sum_output_finish(emactl, &posthoc->output, &sum->file_bytes);
 		report.elapsed_us = progress_elapsed_us(&copying.progress);
 	}
 	report.sum = sum;
@@ -143,7 +148,6 @@ static int posthoc_make(const struct emactl *emactl, const struct posthoc *posth
 static int options_read(const struct emactl *emactl, struct emad_posthoc_options *options)
 {
 	const char *output = emactl->values[POSTHOC_OUTPUT], *std = emactl->values[POSTHOC_STD];
-	int status;
 
 	if (!std)
 		return output_error(emactl, EMAD_EARGUMENT,
@@ -156,9 +160,6 @@ static int options_read(const struct emactl *emactl, struct emad_posthoc_options
 		return output_error(emactl, EMAD_EARGUMENT,
 		                    "posthoc writes its file atomically, so it cannot write to standard output: pass "
 		                    "-o a file name");
-	status = torch_file_check(emactl, output);
-	if (status)
-		return status;
 	options->dtype = emactl->values[POSTHOC_DTYPE];
 	if (emactl->values[POSTHOC_STEP])
 		return arguments_number(emactl, "--step", emactl->values[POSTHOC_STEP],
@@ -170,13 +171,19 @@ static int posthoc_run(struct emactl *emactl)
 {
 	struct posthoc posthoc = {0};
 	int status = options_read(emactl, &posthoc.options);
+	const char *const *values = emactl->values;
+	const struct sum_output_options output = {values[POSTHOC_DRY_RUN] ? NULL : values[POSTHOC_OUTPUT], values[POSTHOC_LIKE],
+	                                          values[POSTHOC_SKIP], values[POSTHOC_DTYPE]};
 
+	if (!status)
+		status = sum_output_open(emactl, output, &posthoc.output);
 	if (!status)
 		status = snapshots_find(emactl, emactl->values[POSTHOC_FROM], emactl->values[POSTHOC_FILES], &posthoc.snapshots);
 	posthoc.options.model = posthoc.snapshots.model;
 	if (!status)
 		status = posthoc_make(emactl, &posthoc);
 	snapshots_close(&posthoc.snapshots);
+	sum_output_close(&posthoc.output);
 	return status;
 }
 

@@ -3,6 +3,7 @@
  */
 #include "client/emactl/commands/scores_csv.h"
 
+#include "client/emactl/terminal/csv.h"
 #include "client/emactl/terminal/format_number.h"
 
 #include <errno.h>
@@ -16,27 +17,6 @@ struct cell {
 	size_t column;
 	const json_t *value;
 };
-
-/*
- * Spreadsheets run a cell that begins with one of "=+-@" as a formula, also between quotes, and in some locales a ';' begins a cell.
- * Whoever may push chooses the names, so each such place gets a '.
- */
-static void text_write(const char *text, FILE *stream)
-{
-	const bool is_quoted = strpbrk(text, ",\"; ");
-
-	fputs(is_quoted ? "\"" : "", stream);
-	for (const char *at = text; *at; at++) {
-		const char first = at[strspn(at, " \"")];
-
-		if ((at == text || at[-1] == ';') && first && strchr("=+-@", first))
-			fputc('\'', stream);
-		if (*at == '"')
-			fputc('"', stream);
-		fputc(*at, stream);
-	}
-	fputs(is_quoted ? "\"" : "", stream);
-}
 
 static int row_compare(const struct cell *a, const struct cell *b)
 {
@@ -57,7 +37,7 @@ static void rows_write(const struct cell *cell, const struct cell *end, size_t c
 		const struct cell *first = cell;
 
 		fprintf(stream, "%" JSON_INTEGER_FORMAT ",", first->step);
-		text_write(first->profile, stream);
+		csv_text_write(first->profile, stream);
 		for (size_t column = 0; column < column_count; column++) {
 			fputc(',', stream);
 			if (cell == end || row_compare(cell, first) != 0 || cell->column != column)
@@ -88,7 +68,7 @@ int scores_csv_write(json_t *scores, const char *wanted, FILE *stream)
 		if (wanted && strcmp(name, wanted) != 0)
 			continue;
 		fputc(',', stream);
-		text_write(name, stream);
+		csv_text_write(name, stream);
 		json_array_foreach(json_object_get(row, "scores"), i, score)
 		{
 			const char *profile = json_string_value(json_object_get(score, "profile"));

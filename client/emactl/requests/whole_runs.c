@@ -72,6 +72,9 @@ static void disk_measure(const struct shared_home *home, json_t *row, const json
 		stored_usage_add(&usage, home->nodes.items[i], name_of(row));
 	json_object_set_new(row, "disk_bytes", answer_number(usage.bytes));
 	json_object_set_new(row, "aside_bytes", answer_number(usage.archived_bytes));
+	/* Only each node's daemon knows what is spare there. */
+	json_object_set_new(row, "spare_bytes", json_null());
+	json_object_set_new(row, "spare_snapshot_bytes", json_null());
 	stored_usage_finish(&usage);
 }
 

@@ -172,7 +172,7 @@ int model_or_file_check_whole(const struct emactl *emactl, struct emad_view *vie
 	                    "nodes' daemons with --socket URL,URL. After the job has ended, export it with --from DIR "
 	                    "in place of --socket, where DIR holds all nodes' state directories%s",
 	                    model, node, count,
-	                    strcmp(emactl->command->name, "publish") == 0 ? ""
+	                    strstr("publish merge", emactl->command->name) ? ""
 	                                                                  : ". To read only this shard, pass --part");
 }
 

@@ -37,10 +37,23 @@ int file_progress_progress(void *context, uint64_t done_bytes, uint64_t total_by
 	return interrupted_by != 0;
 }
 
+static struct {
+	void (*run)(void *context);
+	void *context;
+} cleanup;
+
+void file_progress_on_interrupt(void (*run)(void *context), void *context)
+{
+	cleanup.run = run;
+	cleanup.context = context;
+}
+
 void file_progress_end(struct file_progress *copying, int code)
 {
 	progress_end(&copying->progress);
 	if (code == -ECANCELED && interrupted_by) {
+		if (cleanup.run)
+			cleanup.run(cleanup.context);
 		signal(interrupted_by, SIG_DFL);
 		raise(interrupted_by);
 	}

@@ -28,3 +28,6 @@ int file_progress_error(const struct emactl *emactl, int code);
 
 /* The exit status that file_progress_error returns, without an error printed. */
 int file_progress_exit_status(int code);
+
+/* Has file_progress_end call `run` before it ends an interrupted process. NULL: nothing is called. */
+void file_progress_on_interrupt(void (*run)(void *context), void *context);

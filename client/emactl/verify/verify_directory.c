@@ -10,6 +10,8 @@
 #include "client/emactl/terminal/format_number.h"
 #include "client/emactl/terminal/table.h"
 #include "client/emactl/verify/verify_file.h"
+#include "client/runs/best_score.h"
+#include "client/stored/stored_run.h"
 #include "proto/format/generation.h"
 #include "proto/system/user_settings.h"
 #include "proto/util/name.h"
@@ -311,16 +313,72 @@ static void generation_walk(struct walk *walk, const char *path, const char *nam
 		checkpoint_verify(walk, path, &generation, true);
 }
 
-/*
- * Looks into a model's directory. Skips directories whose names are no model's: the daemon has set them aside with a removed
- * model.
- */
+/* Whether a node has the version of a step that a run keeps, also under a name that another run's version has displaced. */
+static bool has_version(const struct stored_node *node, const char *version)
+{
+	const uint64_t step = strtoull(strrchr(version, '@') + 1, NULL, 10);
+	char directory[GENERATION_DIRECTORY_BYTES], path[PATH_BYTES_MAX];
+	struct stored_checkpoints found = {.items = NULL};
+	struct paths entries = {.items = NULL};
+	bool is_there;
+
+	generation_directory_write(version, directory);
+	if (path_join(path, node->path, "checkpoints"))
+		(void)paths_list(&entries, path, NULL);
+	for (uint64_t i = 0; i < entries.count; i++) {
+		const char *name = path_name(entries.items[i]);
+
+		if (strncmp(name, directory, strlen(directory)) == 0 && strchr("%", name[strlen(directory)]))
+			(void)stored_checkpoints_list(&found, entries.items[i], NULL);
+	}
+	is_there = found.count > 0 || stored_node_scored(node, step);
+	stored_checkpoints_finish(&found);
+	paths_finish(&entries);
+	return is_there;
+}
+
+/* Names the best versions that the newest checkpoint in STATE_DIR/checkpoints/MODEL lists, and that are not there. */
+static void best_versions_verify(struct walk *walk, const char *path, const char *model)
+{
+	char state[PATH_BYTES_MAX];
+	struct stored_node node = {.path = NULL};
+	const struct stored_run run = {.model = model, .nodes = &node, .node_count = 1};
+	json_t *scores = NULL, *versions, *metric;
+	const char *version;
+
+	/* A DDP node's copy leaves its best versions to rank 0's run. */
+	if (path_join(state, path, "../..") && stored_node_init(&node, state, model) == 0 && node.head && !node.head->mark.is_copy) {
+		node.role = ROLE_CURRENT;
+		scores = stored_run_scores(&run);
+	}
+	versions = best_score_versions(scores);
+	json_object_foreach(versions, version, metric)
+	{
+		struct finding at = {.path = path, .kind = KIND_CHECKPOINT};
+
+		if (has_version(&node, version))
+			continue;
+		at.code = reason_set(&at.reason, STATUS_ECORRUPT, "%s, the version with the best %s, is missing", version,
+		                     json_string_value(metric));
+		finding_take(walk, &at);
+	}
+	json_decref(versions);
+	json_decref(scores);
+	stored_node_finish(&node);
+}
+
+/* Looks into the directory of a model, or of one of its archived runs. */
 static void model_walk(struct walk *walk, const char *path, const char *name, int depth)
 {
-	char model[MODEL_NAME_BYTES_MAX + 1];
+	const char *suffix = strstr(name, "%%old-");
+	char model[MODEL_NAME_BYTES_MAX + 1], own[GENERATION_DIRECTORY_BYTES];
 
-	if (generation_directory_parse(name, model) && is_own_directory(path))
-		names_walk(walk, path, depth + 1, generation_walk);
+	snprintf(own, sizeof(own), "%.*s", suffix ? (int)(suffix - name) : (int)sizeof(own) - 1, name);
+	if (!generation_directory_parse(own, model) || !is_own_directory(path))
+		return;
+	if (!suffix)
+		best_versions_verify(walk, path, model);
+	names_walk(walk, path, depth + 1, generation_walk);
 }
 
 static void average_walk(struct walk *walk, const char *path, const char *name, int depth)

@@ -89,6 +89,28 @@ uint32_t attributes_nodes(const char *json, uint32_t *ret_node)
 	return count > 1 ? (uint32_t)count : 1;
 }
 
+char *attributes_plain(const char *json)
+{
+	enum { CELL_BYTES_MAX = 256 };
+	json_t *root = NULL, *value;
+	struct reason reason;
+	const char *key;
+	char *plain;
+	void *next;
+
+	if (!json)
+		return strdup("{}");
+	if (json_text_parse(json, strlen(json), &root, &reason) != 0)
+		return NULL;
+	json_object_foreach_safe(root, next, key, value)
+		if (json_is_object(value) || json_is_array(value) || json_string_length(value) > CELL_BYTES_MAX ||
+		    strncmp(key, "emad.", strlen("emad.")) == 0)
+			json_object_del(root, key);
+	plain = json_text(root);
+	json_decref(root);
+	return plain;
+}
+
 uint32_t attributes_shards(const char *json)
 {
 	struct reason reason;

@@ -18,6 +18,9 @@
 int attributes_parse(const char *text, size_t bytes, char **ret_json, struct reason *reason);
 int metadata_parse(const char *text, size_t bytes, char **ret_json, struct reason *reason);
 
+/* Returns the attributes that fit a table's cell, except for emad's own, as JSON for the caller to free. NULL: out of memory. */
+char *attributes_plain(const char *json);
+
 /* The checksum of the weights that a push's metadata have (emad.weights in PROTOCOL.md), or else `pushed`. json may be NULL. */
 uint64_t metadata_weights(const char *json, uint64_t pushed);
 

@@ -7,6 +7,7 @@
 
 #include "daemon/core/report/report_json.h"
 
+struct best_score;
 struct model;
 struct service;
 struct viewer;
@@ -24,5 +25,5 @@ void report_disk_members(bool *whole, const struct service *service, const char 
 /* The whole answer to `list`, from a JSON array of the models in memory. NULL: out of memory. */
 char *report_list_join(struct service *service, const struct viewer *viewer, const char *resident_rows);
 
-/* The member "best" of a row of `list`. */
-json_t *report_best(const char *name, const char *profile, double value, uint64_t step);
+/* Adds what a sweep's runs are compared by to a row of `list`. attributes: as attributes_plain returns them. */
+void report_result_members(bool *whole, const struct best_score *scores, size_t count, const char *attributes, json_t *row);

@@ -4,6 +4,7 @@
 #include "daemon/core/store/catalog_scan.h"
 
 #include "daemon/core/catalog/catalog.h"
+#include "daemon/core/state/call_state.h"
 #include "daemon/core/state/service_state.h"
 #include "daemon/core/store/cleanup.h"
 #include "daemon/core/store/job.h"
@@ -114,6 +115,21 @@ void catalog_rescan(struct service *service, const struct instant *now)
 		job->done = rescanned;
 		store_submit(service, now, job);
 	}
+}
+
+int catalog_rescan_for(struct call *call)
+{
+	const struct store_job *result = NULL;
+	struct store_job *job;
+
+	if (store_result(call, &result) == CALL_WAIT)
+		return CALL_WAIT;
+	if (result)
+		return 0;
+	job = store_job_create(JOB_SCAN, "", NULL);
+	if (job)
+		job->done = rescanned;
+	return store_submit_for(call, job);
 }
 
 static bool is_due(uint64_t due_ms, const struct instant *now)

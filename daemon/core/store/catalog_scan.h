@@ -9,6 +9,7 @@
 #include <stdbool.h>
 #include <stdint.h>
 
+struct call;
 struct instant;
 struct service;
 
@@ -23,3 +24,6 @@ void catalog_rescan(struct service *service, const struct instant *now);
 
 uint64_t catalog_due_ms(const struct service *service);
 void catalog_tick(struct service *service, const struct instant *now);
+
+/* As catalog_rescan, for a request that waits for the scan. 0, CALL_WAIT or -ENOMEM. */
+int catalog_rescan_for(struct call *call);

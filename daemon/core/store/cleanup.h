@@ -42,6 +42,9 @@ void cleanup_give_up(struct service *service, const struct instant *now, const s
 /* Leaves the archived runs of a model's name their newest checkpoint, marked ones and milestones. Abandoned steps keep theirs. */
 void cleanup_archived(struct service *service, const struct instant *now, const struct model *model);
 
+/* Adds a directory to a JOB_DELETE. False: out of memory. */
+bool cleanup_job_add(struct store_job *job, const struct stored_directory *directory);
+
 /* Deletes one of a run's older checkpoints. */
 void cleanup_checkpoint(struct service *service, const struct instant *now, const struct stored_directory *run,
 			const struct generation_name *name);

@@ -239,9 +239,9 @@ static void snapshots_hand_over(struct store_plan *plan, const struct stored_dir
 	char name[STORED_NAME_BYTES];
 	struct run_list runs;
 
-	/* If the whole name goes, no branch is left to inherit. */
-	if (plan->job->kind != JOB_DELETE || directory->state != STORED_KNOWN || directory->first_step == NO_STEP ||
-	    !plan_runs_strictly(plan, &runs))
+	/* If the whole name goes, no branch is left to inherit. A prune takes the snapshots of all branches. */
+	if (plan->job->kind != JOB_DELETE || plan->job->deletion.pruned_bytes > 0 || directory->state != STORED_KNOWN ||
+	    directory->first_step == NO_STEP || !plan_runs_strictly(plan, &runs))
 		return;
 	for (const struct stored_run *run = runs.items; run < runs.items + runs.count; run++) {
 		const struct stored_directory *heir = run->directory;

@@ -238,6 +238,31 @@ def test_two_owners_of_one_name_each_keep_their_own_runs(host: Host, place: str)
         assert not alice.list()["models"]
 
 
+def test_a_prune_takes_only_the_users_own_runs(host: Host) -> None:
+    host.start()
+    host.train(ALICE, "net")
+    host.start("admin-groups=emad")
+    host.train(BOB, "net")
+    host.start(f"read-users={ALICE} {BOB}")
+    assert host.peer("alice").ask("prune", model="net")["status"] == DENIED
+    hers = sorted((host.directory / "state/checkpoints").glob("net%%old-*/*"))
+    freed = [host.peer(who).ask("prune", model="net")["freed_bytes"] for who in ("bob", "bob")]
+    assert freed[0] > 0 == freed[1] and all(path.exists() for path in hers)
+
+
+def test_snapshots_below_another_users_name_stay_private(host: Host) -> None:
+    """The snapshots of a/b lie in the directory that a has for those of its profile b."""
+    host.start()
+    host.train(ALICE, SECRET, profiles={"ema": "power:std=0.1,snapshot=1"})
+    before = sorted((host.directory / "state/snapshots").rglob("*.safetensors"))
+    host.train(BOB, "alice", profiles={"ema": "power:std=0.1,snapshot=1"})
+    host.start()
+    with host.client(BOB) as bob:
+        assert "secret" not in json.dumps([bob.history("alice"), bob.show("alice"), bob.list()])
+        bob.remove("alice")
+    assert before and all(path.exists() for path in before)
+
+
 def test_a_copy_of_another_users_run_cannot_be_registered(host: Host) -> None:
     """A DDP node's copy reads the best versions of its original, and shares its snapshots."""
     host.start()

@@ -325,7 +325,9 @@ def test_a_sizeable_run_says_what_it_takes_in_two_lines(disk, said, shell, kind)
     on_disk = sum(path.stat().st_size for path in disk.state.glob("*/my*/**/*") if path.is_file())
     assert mebibytes("has left SIZE", end) == pytest.approx(on_disk / 2**20, abs=0.1)
     shell.add_namesake("my net")
-    shell.follow(end)
+    shell.follow(end, "prune")
+    assert {row["model"]: row["spare_bytes"] for row in disk.client.list()["models"]}["my net"] == 0
+    shell.follow(end, "remove")
     assert [row["model"] for row in disk.client.list()["models"]] == ["earlier"]
 
 

@@ -276,6 +276,14 @@ uint64_t image_data_offset(const uint8_t *image)
 	return HEADER_SIZE_BYTES + json_bytes;
 }
 
+bool image_takes_checksum(const uint8_t *image, uint64_t image_bytes)
+{
+	const uint64_t data_offset = image_bytes >= IMAGE_PAGE_BYTES ? image_data_offset(image) : 0;
+
+	return data_offset > 0 && data_offset <= image_bytes && data_offset % IMAGE_PAGE_BYTES == 0 &&
+	       image_header_end(image, data_offset) > HEADER_SIZE_BYTES + strlen("}}");
+}
+
 void image_checksum_replace(uint8_t *header, uint64_t covered_bytes, uint64_t checksum)
 {
 	char member[CHECKSUM_MEMBER_BYTES + 1];

@@ -86,6 +86,9 @@ uint64_t image_snapshot_interval(const char *header);
  */
 uint8_t *image_header_with_checksum(const uint8_t *image, uint64_t image_bytes, uint64_t *ret_bytes);
 
+/* Whether the bytes begin with a whole header, as that function requires. */
+bool image_takes_checksum(const uint8_t *image, uint64_t image_bytes);
+
 /* Reads that checksum. Returns how many of the header's bytes it covers, or 0 if the header does not end with one. */
 uint64_t image_checksum_find(const uint8_t *header, uint64_t data_offset, uint64_t *ret_checksum);
 

@@ -11,6 +11,9 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "daemon/core/catalog/catalog.h"
+#include "daemon/core/model/model.h"
+
 /* ---- the table --------------------------------------------------------------------------------------------------- */
 
 static void memory_make(void *context, struct segment_order *order)
@@ -261,14 +264,28 @@ void fake_host_finish(struct fake_host *host)
 
 /* ---- what comes in ----------------------------------------------------------------------------------------------- */
 
+static struct request request_with_client(const struct fake_host *host, const struct request *request)
+{
+	struct request result = *request;
+	const struct model *model = NULL;
+
+	if ((request->operation == OP_REMOVE || request->operation == OP_ROLLBACK) && !(request->present & REQUEST_HAS(client)))
+		model = service_find(host->service, request->model.bytes, request->model.count);
+	for (uint32_t r = 0; model && r < model->world; r++)
+		if (trainer_is_connected(&model->ranks[r].trainer))
+			request_set(&result, client, model->segments.records[r].client);
+	return result;
+}
+
 uint64_t fake_host_ask(struct fake_host *host, uint64_t peer, const struct request *request, const void *body,
                        size_t body_bytes)
 {
 	struct exchange exchange = { .peer = { .id = peer, .attach = peer < 1000 || peer > 10000, .remote = host->remote, .uid = host->uid, .pid = (int64_t)peer } };
+	const struct request sent = request_with_client(host, request);
 	uint8_t message[FAKE_HEADER_BYTES_MAX + ATTRIBUTES_BYTES_MAX];
 	size_t bytes;
 	uint64_t number = ++host->request_count;
-	int error = request_encode(request, message, sizeof message, &bytes, NULL);
+	int error = request_encode(&sent, message, sizeof message, &bytes, NULL);
 
 	assert(!error);
 	exchange.peer.refused = host->refused;

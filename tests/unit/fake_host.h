@@ -96,7 +96,10 @@ int fake_host_crash(struct fake_host *host);
 /* Destroys the service and asserts that every segment was given back. */
 void fake_host_finish(struct fake_host *host);
 
-/* Sends a request from a peer's connection; returns its number. Asserts nothing and allocates nothing. */
+/*
+ * Sends a request from a peer's connection; returns its number. Asserts nothing and allocates nothing. A `remove` or `rollback`
+ * that names no client is sent as the connected trainer's, since others are refused while it trains.
+ */
 uint64_t fake_host_ask(struct fake_host *host, uint64_t peer, const struct request *request, const void *body,
                        size_t body_bytes);
 

@@ -169,7 +169,7 @@ def the_list_says_how_to_reach_earlier_runs(host):
     listed = by(host, "bob", "emactl checkpoint; emactl list")
     assert "bob/net" in listed.stdout and "earlier" not in listed.stdout
     assert "earlier" in by(host, "bob", re.search("'(.*emactl list.*)'", listed.stderr)[1]).stdout
-    assert not by(host, "alice", "emactl list").stderr
+    assert "emactl list" not in by(host, "alice", "emactl list").stderr
 
 
 def the_doctor_tells_a_new_user_how_to_be_admitted(host):

@@ -39,7 +39,7 @@ def test_list_fits_a_terminal_and_has_the_best_score(own_daemon, emactl, run):
             assert status == 0 and max(map(len, lines)) <= width
             assert re.match(r"b +loss 0.25 +7  training", first)
             assert re.search(r"  accuracy 0.875 +2  (finished|interrupted)", second)  # the kill may precede the close
-        assert "BEST" not in run("list", url=own_daemon.url).stdout
+        assert run("list", url=own_daemon.url).stdout.splitlines()[0].split()[-2:] == ["STATE", "BEST"]
         assert re.search(r"^models +2$", run("status", url=own_daemon.url).stdout, re.MULTILINE)
 
 

@@ -92,7 +92,7 @@ def test_remove_deletes_the_run_of_the_scripts_daemon(shell, client, caplog, nam
     shell.add_namesake(name)
     train(client, "other")
     train(client, name)
-    shell.follow(told(caplog)[-1], "remove")
+    shell.follow(told(caplog)[-1], " remove ")
     assert names_at(client) == ["other"]
 
 
@@ -108,7 +108,7 @@ def test_a_relative_socket_is_found_from_another_directory(shell, tmp_path, monk
         monkeypatch.chdir(directory)
         client = stack.enter_context(emad.Client(f"{scheme}emad.sock"))
         train(client, "net")
-        shell.follow(told(caplog)[-1], "remove")
+        shell.follow(told(caplog)[-1], " remove ")
         assert names_at(client) == []
 
 
@@ -137,7 +137,7 @@ def test_a_remote_daemon_gets_its_token_and_certificates(
         client = stack.enter_context(emad.Client(**options))
         train(client, "net")
         assert "secret" not in told(caplog)[-1]
-        shell.follow(told(caplog)[-1], "remove")
+        shell.follow(told(caplog)[-1], " remove ")
         assert names_at(client) == []
 
 
@@ -152,7 +152,7 @@ def test_a_jobs_variables_lead_to_its_own_state_directory(shell, tmp_path, varia
     try:
         said = shell.check(f"python3 -c {shlex.quote(JOB)} {url}", **{variable: str(tmp_path / "job 1")}).stderr
         assert list(state.glob("checkpoints/net/*/*.safetensors"))
-        shell.follow(said, "remove")
+        shell.follow(said, " remove ")
         assert not list(state.glob("checkpoints/net/*/*.safetensors"))
     finally:
         shell.check("emactl --quiet stop", EMAD_STATE_DIR=str(state))

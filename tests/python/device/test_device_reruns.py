@@ -28,3 +28,13 @@ def test_a_rerun_an_evaluation_and_a_resume_by_name(device, client, name, kind, 
         training.train(1).ema.flush()
     with client.view(name) as view:
         assert view.step == 5
+
+
+@pytest.mark.parametrize(("kind", "counter"), [("AveragedModel", "n_averaged"), ("EMA", "step")])
+def test_a_count_that_is_zeroed_through_data_counts(device, client, kind, counter):
+    plain, unseen = (Training(kind, place=DEVICE, client=client) for _ in range(2))
+    with plain.ema.to(DEVICE), unseen.ema.to(DEVICE):
+        getattr(plain.train(3).ema, counter).zero_()
+        getattr(unseen.train(3).ema, counter).data.zero_()
+        assert unseen.train(2).shown() == plain.train(2).shown()
+        assert int(getattr(unseen.ema, counter)) == 2

@@ -196,3 +196,13 @@ def test_a_kept_parameter_takes_a_write_right_after_a_save(pair: Pair, tmp_path:
             one.data[0, 0] += 1
         pair.train()
         pair.check()
+
+
+def test_ema_model_follows_a_non_persistent_buffer(client: Any) -> None:
+    model = nn.Linear(2, 2)
+    model.register_buffer("mean", torch.zeros(2), persistent=False)
+    with emad.torch.EMA(model, update_every=1, client=client) as ema:
+        kept = ema.ema_model
+        model.mean.fill_(3)
+        ema.update()
+        assert kept.mean.tolist() == [3, 3]

@@ -31,7 +31,7 @@ class Flags:
         entries = ((vars(layer), key, value) for layer in layers_in(model) for key, value in vars(layer).items())
         self._flags = [one for one in entries if type(one[2]) is bool and one[1] not in _OF_PYTORCH]
         plain = (one for one in parameters_in(model) if self._flags and type(one) is torch.nn.Parameter)
-        swapped = [one for one in plain if swap.raw_of(one) is not None]
+        swapped: list[torch.Tensor] = [one for one in plain if swap.raw_of(one) is not None]
         self._watch = Watch(lambda: swapped)
         self._watch.reset(values=all(one.is_cpu for one in swapped))
 

@@ -183,15 +183,13 @@ START_TEST(metadata_that_are_none_are_told_before_they_are_sent)
 	static char large[5000];
 	struct emad_enclosure enclosure = {.metadata = large};
 	struct emad_trainer *trainer = trained("metadata", &half_options, 0);
-	const void *data[2] = {large, large};
 
 	memset(large, ' ', sizeof(large) - 1);
 	FAILS(EMAD_ELIMIT, emad_enclose(trainer, &enclosure));
 	ck_assert_ptr_nonnull(strstr(emad_error(), "4999"));
 	ck_assert_ptr_nonnull(strstr(emad_error(), "4096"));
 	enclosure.metadata = "[1]";
-	OK(emad_enclose(trainer, &enclosure));
-	FAILS(EMAD_EARGUMENT, emad_push(trainer, 1, data, 0, -1, NULL));
+	FAILS(EMAD_EARGUMENT, emad_enclose(trainer, &enclosure));
 	ck_assert_int_eq(push(trainer, 1, 1).outcome, EMAD_APPLIED);
 	emad_trainer_close(trainer);
 }

@@ -43,7 +43,9 @@ QUICK_SIZES = {"small": (2, 4, 8)}
 
 def make_model(draw: random.Random, count: int, least: int, most: int) -> torch.nn.Module:
     widths = [draw.randint(least, most) for _ in range(count + 1)]
-    return torch.nn.Sequential(*itertools.starmap(torch.nn.Linear, itertools.pairwise(widths)))
+    first, *layers = itertools.starmap(torch.nn.Linear, itertools.pairwise(widths))
+    # The time of load_state_dict() grows with the square of a module's number of children.
+    return torch.nn.Sequential(first, *(torch.nn.Sequential(*layers[at : at + 64]) for at in range(0, len(layers), 64)))
 
 
 def case(feature: str, ours: Callable[[], object], peer: str, theirs: Callable[[], object]) -> Case:

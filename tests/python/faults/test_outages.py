@@ -209,6 +209,7 @@ def test_a_signal_counts_before_the_first_request_has_timed_out(script, host):
         host.daemon.signal(signal.SIGCONT)
 
 
+@LONG
 def test_a_daemon_that_does_not_listen_yet_is_not_taken_for_absent(script, own_daemon):
     job = script(absent_ms=500, EMAD_SOCKET=own_daemon.url)
     own_daemon.stop()

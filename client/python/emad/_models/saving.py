@@ -38,10 +38,10 @@ def check_shapes(places: Collection[Place], view: Mapping[str, Any], advice: str
     """Raises ManifestError if a tensor of the model has a different shape than its EMA."""
     for place in places:
         value = view.get(canonical_name(place.name))
-        own = None if place.found() is None else place.table[place.key]
-        if value is None or own is None:
+        own = place.found()
+        if value is None or own is None or (value.shape == own.shape and not own.is_complex()):
             continue
-        if value.shape != own.shape:
+        if value.shape != (own := place.table[place.key]).shape:
             raise ManifestError(
                 f"tensor '{place.name}' has shape {list(own.shape)} in the model, but {list(value.shape)} in its "
                 f"EMA: {advice}"

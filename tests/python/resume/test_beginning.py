@@ -498,6 +498,7 @@ def test_a_given_resume_decides_whether_the_average_goes_on(client, name, resume
     assert script.ema.updates == (1 if resume == "never" else 6)
 
 
+@pytest.mark.filterwarnings("error::emad.DaemonWarning")
 def test_a_daemon_that_comes_back_does_not_begin_the_average_anew(own_daemon, name, caplog):
     with emad.Client(own_daemon.url, timeout=WAIT_SECONDS) as client:
         script = Script(client, name)
@@ -506,9 +507,8 @@ def test_a_daemon_that_comes_back_does_not_begin_the_average_anew(own_daemon, na
         client.checkpoint(name)
         own_daemon.kill()
         own_daemon.start()
-        with pytest.warns(RuntimeWarning, match="had lost"):  # noqa: PT031  # the flush tells what the steps were too quick for
-            script.train(6, 8)
-            script.ema.flush()
+        script.train(6, 8)
+        script.ema.flush()
         assert script.ema.updates == 8
         assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
 

@@ -64,7 +64,9 @@ def test_two_trainings_that_take_turns_under_one_name_keep_their_averages(client
 def test_an_average_that_comes_back_goes_back_with_its_training(client, name):
     script = Script(client, name)
     checkpoint = script.train(1, 5)
-    script.ema.score(accuracy=1)  # This stores the step.
+    script.ema.flush()
+    # Of the checkpoints of an archived run, only the newest and the marked ones stay.
+    subprocess.run([BUILD / "emactl", "checkpoint", name, "--keep", "--socket", client.url], check=True)
     script.train(6, 8)
     script.end()
     script = Script(client, name, seed=1)

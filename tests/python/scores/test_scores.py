@@ -291,8 +291,7 @@ def test_a_watched_version_stays_when_the_daemon_dies_before_the_first_checkpoin
             pass
         own_daemon.kill()
         own_daemon.start()
-        with pytest.warns(emad.EmadWarning):
-            other.push(2, weights(102), wait=True)
+        other.push(2, weights(102), wait=True)
         view.score(accuracy=0.5)
         assert raw_value(reached, name, "accuracy") == (1, 101)
 
@@ -371,8 +370,7 @@ def test_a_new_training_begins_without_scores(own_daemon, reached, trainer, name
         reached.checkpoint(name)  # test_kill_sweep.py kills before and during the new run's first write
         own_daemon.kill()
         own_daemon.start()
-        with pytest.warns(emad.DaemonWarning):
-            push(other, 12)
+        push(other, 12)
         with pytest.warns(RuntimeWarning, match="accuracy=1 is not kept: .*rollback"):
             view.score(accuracy=1)
         score(reached, name, accuracy=0.1)

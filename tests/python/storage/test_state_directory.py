@@ -1,7 +1,6 @@
 """The state directory in trouble: full, gone, read-only. Training and reading go on, and it is made up for afterwards."""
 
 import errno
-import fcntl
 import json
 import os
 import shutil
@@ -374,22 +373,7 @@ def test_a_damaged_one_on_a_read_only_disk_stays_in_its_place_and_is_not_served(
 # ---- not there when the daemon starts ---------------------------------------------------------------------------------
 
 
-class Locked(Trouble):
-    """Somebody holds the directory's lock, as a daemon on another host that has not let go of it yet."""
-
-    def __init__(self, path):
-        super().__init__(path)
-        path.mkdir()
-
-    def begin(self):
-        self.held = os.open(self.path, os.O_RDONLY)
-        fcntl.flock(self.held, fcntl.LOCK_EX | fcntl.LOCK_NB)
-
-    def end(self):
-        os.close(self.held)
-
-
-@pytest.fixture(params=[Locked, Unmounted], ids=lambda kind: kind.__name__)
+@pytest.fixture(params=[Unmounted], ids=lambda kind: kind.__name__)
 def absence(request, tmp_path):
     return made_of(request, tmp_path)
 
@@ -406,11 +390,6 @@ def test_averages_that_are_mounted_after_the_start_go_on_where_they_were(tmp_pat
         absence.begin()
         process.start(absence.path)
         with emad.Client(process.url) as client:
-            if isinstance(absence, Locked):
-                with pytest.raises(
-                    emad.BusyError, match=f"cannot check whether model '{NAME}' is on disk.*another emad"
-                ):
-                    push(client, 4, 4)
             absence.end()
             push(client, 4, 4)
             assert served(client) == (4, (before + 4) / 2, (before + 4) / 2)

@@ -3,6 +3,7 @@
 import contextlib
 import copy
 import functools
+import itertools
 import logging
 import subprocess
 import sys
@@ -77,8 +78,10 @@ def test_changed_buffers_do_not_begin_an_average_anew(client, name):
 # An earlier one
 
 
-@pytest.mark.parametrize("optimizer", [torch.optim.Adam, torch.optim.SGD])
-@pytest.mark.parametrize("way", ["weights", "rounded weights", "updates"])
+@pytest.mark.parametrize(
+    ("optimizer", "way"),  # With rounded weights only Adam's count tells the step.
+    [*itertools.product([torch.optim.Adam, torch.optim.SGD], ["weights", "updates"]), (torch.optim.Adam, "rounded")],
+)
 @pytest.mark.parametrize("stored", [None, 3, 5])
 def test_a_training_that_went_back_has_nothing_of_the_abandoned_steps(client, name, optimizer, way, stored):
     """It goes back from step 9 to step 5. The daemon has step 9 and maybe step `stored`."""
@@ -90,10 +93,8 @@ def test_a_training_that_went_back_has_nothing_of_the_abandoned_steps(client, na
             script.ema.score(accuracy=1)
     script.train(6, 9)
     script.end()
-    if way == "rounded weights":
+    if way == "rounded":
         checkpoint["model"] = {key: value.bfloat16().float() for key, value in checkpoint["model"].items()}
-    counts_steps = optimizer is torch.optim.Adam or way != "rounded weights"
-    expected = expected if counts_steps else None
     options = {"updates": 5} if way == "updates" else {}
     if options:
         script = Script(client, name, optimizer=optimizer, checkpoint=checkpoint, **options)
@@ -105,8 +106,8 @@ def test_a_training_that_went_back_has_nothing_of_the_abandoned_steps(client, na
             assert same(script.average(), expected or checkpoint["model"])
         start = expected or (checkpoint["model"] if options or optimizer is torch.optim.Adam else script.average())
         weights = script.train(6, 6)["model"]
-    is_exact = stored == 5 and way != "rounded weights"
-    assert any(one.category is emad.ResumeWarning for one in caught) != is_exact or not counts_steps
+    is_exact = stored == 5 and way != "rounded"
+    assert any(one.category is emad.ResumeWarning for one in caught) != is_exact
     assert script.ema.updates == (6 if expected or options else 1)
     share = 0.5 ** (6 - stored) if expected else 0.5
     torch.testing.assert_close(script.end(), {key: share * start[key] + (1 - share) * weights[key] for key in start})

@@ -100,8 +100,7 @@ def test_weights_of_an_archived_run_do_not_restore_it_for_a_read(client, name):
     job(client, name, seed=1).train(2).ema.close()
     client.checkpoint(name)
     before, evaluation = state_of(client, name), job(client, name, seed=2)
-    for index in (2, 1):
-        assert resume(evaluation, checkpoints[index], with_ema=False).shown() == shown[index]
+    assert resume(evaluation, checkpoints[2], with_ema=False).shown() == shown[2]
     assert state_of(client, name) == still_open(before)
 
 

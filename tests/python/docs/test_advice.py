@@ -102,6 +102,31 @@ def train(daemon, model, steps, **options):
         return ema.updates
 
 
+@pytest.mark.filterwarnings("ignore::emad.DaemonWarning")
+@pytest.mark.parametrize("is_guarded", [False, True])
+def test_a_divergence_is_rolled_back_or_prevented(own_daemon, shell, run, is_guarded):  # noqa: F811
+    section = PAGE.split("## When training diverges")[1].split("\n## ")[0]
+    (guards,) = re.findall(r'`guards="(.*?)"`', section)
+    model = torch.nn.Linear(2, 1)
+    torch.nn.init.ones_(model.weight)
+    options = {"name": "net", "url": own_daemon.url, "guards": guards if is_guarded else None}
+    with emad.Client(own_daemon.url) as client:
+        with emad.torch.ModelEMA(model, 0.9, tau=0, **options) as ema:
+            for step, value in enumerate((1.0, 1.0, 1e6, 1e30, float("nan")), 1):
+                torch.nn.init.constant_(model.weight, value)
+                ema.update(model)
+                if step == 2:
+                    ema.flush()
+                    client.checkpoint("net")
+        assert "diverged" in run("list", url=own_daemon.url).stdout
+        if not is_guarded:
+            for line in re.findall(r"^emactl .*", section, re.M):
+                shell.check(line.replace("NAME", "net").replace("STEP", "2"), EMAD_SOCKET=own_daemon.url)
+        with client.view("net") as view:
+            assert view.step == 2
+            assert abs(view["weight"]).max() < 2
+
+
 def test_the_row_for_a_prefix_resumes_the_ema(own_daemon, shell):  # noqa: F811
     model = torch.nn.Linear(2, 1)
     train(own_daemon, torch.nn.Sequential(model), 5)

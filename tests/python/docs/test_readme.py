@@ -40,6 +40,21 @@ def test_the_first_page_is_right_from_a_training_to_its_averages(home, emactl, t
     assert (tmp_path / "net-ema.safetensors").exists()
 
 
+def test_the_first_screen_changes_one_import(daemon, monkeypatch):
+    (line,) = re.findall(r"```python\n(.*?)```", README.split("\n## ")[0], re.S)
+    monkeypatch.setenv("EMAD_SOCKET", daemon.url)
+    names, model = {}, torch.nn.Linear(2, 1)
+    exec(line, names)
+    expected = model.weight.detach().clone()
+    with names["ModelEmaV3"](model, decay=0.9) as ema:
+        for _ in range(3):
+            torch.nn.init.normal_(model.weight)
+            ema.update(model)
+            expected.lerp_(model.weight.detach(), 1 - 0.9)
+        assert torch.equal(ema.module.weight, expected)
+    assert len(README.splitlines()) <= 150
+
+
 class Network(torch.nn.Module):
     def __init__(self):
         super().__init__()

@@ -141,14 +141,15 @@ def test_a_directory_like_a_base_model_is_written_and_published(clusters, tool, 
     base = {name: values.astype("f2") for name, values in weights_at(0).items() if name not in ("count", "last")}
     safetensors.save_file(base, tmp_path / "base/model.safetensors")
     single, two = clusters(1, "single"), clusters(2)
+    like = "--like", "base", "--skip", "last"
     for number, cluster in enumerate((single, two)):
         cluster.train(2)
-        tool("publish", NAME, "-s", cluster.urls, "--like", "base", "--to", f"to{number}", "--until-step", "2")
-    tool("publish", NAME, "-s", two.nodes[0].url, "--like", "base", "--to", "part", "--until-step", "2", status=65)
+        tool("publish", NAME, "-s", cluster.urls, *like, "--to", f"to{number}", "--until-step", "2")
+    tool("publish", NAME, "-s", two.nodes[0].url, *like, "--to", "part", "--until-step", "2", status=65)
     for number, where in enumerate((["-s", single.urls], ["-s", two.urls], ["--from", two.directory])):
-        warned = tool("export", NAME, *where, "--like", "base", "-o", f"like{number}").stderr
-        assert "last" in warned
-        assert "tied" not in warned
+        refusal = tool("export", NAME, *where, "--like", "base", "-o", f"like{number}", status=64).stderr
+        assert "1 of the EMA's tensors, such as 'last'" in refusal
+        tool("export", NAME, *where, *like, "-o", f"like{number}")
     files = [*tmp_path.glob("like?/model.safetensors"), *tmp_path.glob("to?/*/model.safetensors")]
     assert len(files) >= 5
     assert all(tensors_in(file) == tensors_in(files[0]) for file in files)

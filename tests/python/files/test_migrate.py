@@ -306,9 +306,9 @@ def test_a_module_tells_names_and_buffers_and_what_is_missing(model):
     outer = Outer(model)
     loaded = emad.migrate.load(outer.state_dict(), module=outer)
     assert set(loaded.tensors) == set(outer.state_dict())
-    assert loaded.buffers == {name for name, _ in outer.named_buffers()}
+    assert loaded.buffers == {name for name, _ in outer.named_buffers()} - {"module.scratch"}  # it is not persistent
     assert_same(emad.migrate.export(loaded, "state-dict", module=outer), outer.state_dict())
-    less = {name: tensor for name, tensor in loaded.tensors.items() if not name.startswith("norm")}
+    less = {name: tensor for name, tensor in loaded.tensors.items() if not name.startswith("module.norm")}
     assert_same(emad.migrate.export(less, "state-dict", module=outer), outer.state_dict())
     with pytest.raises(emad.ManifestError, match="other"):
         emad.migrate.export({**less, "other": torch.zeros(1)}, "state-dict", module=outer)

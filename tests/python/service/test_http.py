@@ -319,7 +319,7 @@ def wait_until(condition, seconds: float = WAIT_SECONDS):
         ("x" * 300, 0o600, "has 300 characters, and 16 to 256 are allowed"),
         ("#a-comment-that-is-no-token\n\nshort\n", 0o600, "has 5 characters"),
         ("a token with blanks in it", 0o600, "character 2 of its first line"),
-        ("a-token-of-some-length", 0o644, "everybody may read it"),
+        ("a-token-of-some-length", 0o644, "can be read or written by everybody"),
         (None, 0, "No such file"),
     ],
 )

@@ -323,3 +323,7 @@ def test_extra_state_is_the_model_s_latest(client, name, tmp_path, case):
         assert case.name == "EMA" or other[0].extra == {"format": 3}
         with pytest.warns(emad.ModelWarning, match=r"lacks 2 entries .* '0\._extra_state'"):
             client.export(name, None, tmp_path / "ema.pt")
+        with client.view(name) as view:
+            with pytest.raises(emad.ManifestError, match=r"'0\._extra_state'.*strict=False"):
+                view.load_into(other)
+            view.load_into(other, strict=False)

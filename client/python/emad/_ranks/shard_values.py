@@ -27,6 +27,7 @@ from .._models.modules import (
     unwrap,
     without_fabric,
 )
+from .._models.saving import with_extra_state
 from .._models.selection import action_for, drops
 from .._models.swap import Swap
 from .._warn import ModelWarning, warn
@@ -100,6 +101,7 @@ def load(
         )
         raise ManifestError(f"{text}: {why}. With strict=False the module keeps its own values for them")
     if strict and lacks:
+        _check_only_base_lacks(places, names)
         text = f"the EMA lacks {lacks['count']} entries of the model's state_dict, such as '{lacks['first']}'"
         warn(
             f"{text}, so the module keeps its own values for them: {lacks.get('why', 'they are not averaged')}",
@@ -111,6 +113,17 @@ def load(
         else:
             found = ((place, parts_in(names[name])) for name, place in whole.items() if name in names)
             upload.fill(pair for place, parts in found for pair in _whole_pairs(place, parts))
+
+
+def _check_only_base_lacks(places: Places, names: Collection[str]) -> None:
+    """The module has its own frozen base. Other entries, such as quantizers' ranges, may come from the training."""
+    unread = (one for one in places.left_out if canonical_name(one.name) not in names)
+    absent = [*(one.state_name for one in unread if not is_unreadable(one.raw())), *with_extra_state(places.module)]
+    if absent:
+        raise ManifestError(
+            f"the module has {len(absent)} entries that the daemon does not store, such as '{absent[0]}'. Load a file "
+            "of the trainer's ema.save(), which has them, or pass strict=False to keep the module's own values"
+        )
 
 
 def _whole_pairs(place: Place, parts: Parts) -> Iterable[tuple[torch.Tensor, torch.Tensor]]:

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import errno
 import functools
+import contextlib
 import json
 import math
 import mmap
@@ -116,6 +117,7 @@ class View(Mapping):
 
     _has_own_names = True  # The view of a shard has the stored names, by which the shards are joined.
     _by_own_name: Optional[Dict[str, str]] = None
+    _evaluator: Any = None  # of a view that was opened as the newest version, which training may overwrite
 
     __hash__ = object.__hash__
     __eq__ = object.__eq__  # that of Mapping would compare arrays
@@ -268,7 +270,7 @@ class View(Mapping):
         """Copies the EMA into a torch module, in place; with a sharded module, each rank copies its shard.
 
         strict: ManifestError where the module or the view has a tensor that the other one does not have.
-        It says why the EMA lacks a tensor. For a quantized base and other entries that are never averaged, it warns.
+        It says why the EMA lacks a tensor. For a frozen quantized base it only warns.
         """
         from ._ranks.shard_values import load
 
@@ -281,8 +283,8 @@ class View(Mapping):
         The best version of each metric stays on the daemon's disk until a better one comes: client.view(model, best="accuracy") opens
         it. NaN is stored, but is never the best. Scoring a name again replaces its value. The view may be closed by then.
 
-        A MetricWarning reports what is not stored, and the other metrics still are: a value that is no number, a version that was
-        rolled back or is of another run by now, or a best version that has left memory, which watch(..., score=True) prevents.
+        After a client's first score, the daemon writes each newest version that it opens to disk, as for
+        watch(..., score=True). A MetricWarning reports a value that is no number, and a version that was rolled back.
 
         Args:
             scores: Numbers by their names, which may be any printable text of up to 128 bytes.
@@ -292,11 +294,14 @@ class View(Mapping):
             **named: More metrics.
 
         Raises:
+            NoVersionError: The first version that the client scores has left memory. Use watch(..., score=True).
             AwayError: The daemon has been unreachable for a minute.
             TimeoutError: Its disk has made no progress for ten minutes.
             SystemCallError: With errno EACCES, the client lacks the daemon's push permission.
         """
-        _scores.give(self._versions(), _scores.by_name(scores, named), lower)
+        values = _scores.by_name(scores, named)
+        with self._evaluator.scoring(self) if self._evaluator else contextlib.nullcontext():
+            _scores.give(self._versions(), values, lower)
 
     def _versions(self) -> List[_scores.Version]:
         """Names the version at each daemon that the view is from, so that scores can be given there."""
@@ -488,6 +493,10 @@ class View(Mapping):
 def versions_of(view: View) -> List[_scores.Version]:
     """Names a view's version at each daemon that it is from."""
     return view._versions()  # noqa: SLF001
+
+
+def set_evaluator(view: View, evaluator: Any) -> None:
+    view._evaluator = evaluator  # noqa: SLF001
 
 
 def borrowed_state(view: View) -> Dict[str, Any]:

@@ -37,6 +37,8 @@ static enum room_fate fate_of(enum room_class class, bool is_written, bool is_ne
 bool room_decide(const struct room_write *write, struct room_file *files, size_t count)
 {
 	uint64_t free_bytes = write->free_bytes, available_bytes = free_bytes, needed_bytes, wanted_bytes;
+	const uint64_t left_bytes =
+		write->is_asked_best && write->bytes < write->reserve_bytes ? write->bytes : write->reserve_bytes;
 	bool only_has_to_fit = write->only_has_to_fit, is_written;
 
 	qsort(files, count, sizeof *files, file_compare);
@@ -44,7 +46,7 @@ bool room_decide(const struct room_write *write, struct room_file *files, size_t
 		available_bytes += at->class <= ROOM_OUTDATED_BEST ? at->bytes : 0;
 		only_has_to_fit |= at->class >= ROOM_OUTDATED_BEST && at->class != ROOM_RESULT;
 	}
-	needed_bytes = write->bytes + (only_has_to_fit ? 0 : write->reserve_bytes);
+	needed_bytes = write->bytes + (only_has_to_fit ? 0 : left_bytes);
 	is_written = !write->has_yielded && available_bytes >= needed_bytes;
 	/* The script needs its reserve even if the write is refused. */
 	wanted_bytes = write->reserve_bytes + (is_written ? write->bytes : 0);

@@ -32,6 +32,7 @@ struct room_file {
 struct room_write {
 	uint64_t bytes, free_bytes, reserve_bytes;
 	bool only_has_to_fit; /* even if it replaces none of the files */
+	bool is_asked_best;   /* a client waits for it, so it needs only room for a checkpoint that lists it */
 	bool has_yielded;     /* it was abandoned because another program is filling the disk */
 };
 

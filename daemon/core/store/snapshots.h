@@ -3,11 +3,11 @@
  *
  *     published -> due? -> ordered (its slot is pinned) -> written, given up
  *                   |         ^
- *                   +-> waiting, while the version before is still being written; the newest one waits
+ *                   +-> waiting, while the version before is still being written
  *
- * Nobody waits for the disk. One version of a model at a time is being written, and its slot is pinned. The slot of a version that
- * waits is pinned, too, if two others are left for updates. Otherwise an update may take it first: then the version is not written, but
- * counted, and the training goes on.
+ * One version of a model at a time is being written, and its slot is pinned. So is that of a version that waits, and an
+ * update that would make another one due waits too (on_disk_holds_update). With policy=coalesce nobody waits for the
+ * disk: the newer version displaces the waiting one, whose slot is pinned only if two others are left for updates.
  *
  * Loop thread only.
  */

@@ -231,14 +231,14 @@ def test_a_version_that_has_been_given_up_is_not_evaluated_in_other_profiles(rea
     assert (view.step, view.profile) == (step, "ema")
 
 
-def test_a_version_that_has_gone_counts_and_is_told_of(reached, trainer, name):
+def test_a_first_score_of_a_version_that_has_gone_raises(reached, trainer, name):
     push(trainer, 1)
     with reached.view(name) as view:
         pass
     push(trainer, *range(2, 12))
-    with pytest.warns(RuntimeWarning, match="no longer in memory.*score=True"):
+    with pytest.raises(emad.NoVersionError, match="no longer in memory.*score=True"):
         view.score(accuracy=0.9)
-    assert reached.scores(name)["accuracy"]["best"]["model"] is None
+    assert reached.scores(name) == {}
 
 
 def test_watched_versions_can_be_scored_late_and_by_two(reached, trainer, name):
@@ -530,7 +530,7 @@ def test_emactl_scores_watches_and_exports(emactl, own_daemon, reached, trainer,
         )
 
     push(trainer, 1, 2)
-    command = "echo step 7 and accuracy: 0.25"
+    command = "echo step 7, accuracy: 0.25"
     watched = ["watch", name, "--until-step", "2", "--dir", str(tmp_path)]
     done = run(*watched, "--score", "accuracy", "--exec", command)
     assert done.returncode == 0 and "accuracy: 0.25" in done.stdout and "is the best so far" in done.stderr, done

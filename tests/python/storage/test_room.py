@@ -188,7 +188,9 @@ def test_the_script_is_warned_once_and_writing_resumes(disk, said):
         disk.score(trainer, 1, accuracy=8)
         disk.leave(4.5 - (len(disk.checkpoints()) - 1))
         for step in range(2, 9):
-            disk.score(trainer, step, accuracy=step % 4, recall=step)
+            disk.score(trainer, step, accuracy=step % 4)
+        for view in itertools.islice(disk.client.watch(NAME, score=True), 1):
+            assert view.step == 8
         assert disk.free() >= 4 and disk.versions() == [1]
         disk.leave(50)
         disk.score(trainer, 9, accuracy=9)
@@ -271,7 +273,7 @@ def test_a_version_that_is_better_in_all_metrics_replaces_the_best_without_a_war
     assert disk.versions() == [3] and not said("disk space")
 
 
-@pytest.mark.parametrize("room", [0, 4.5])
+@pytest.mark.parametrize("room", [0, 1.5])
 def test_an_evaluator_continues_from_memory_and_is_warned_once(disk, said, monkeypatch, room):
     def keep_while_training(version, **options):
         kept = keep(version, **options)

@@ -210,7 +210,7 @@ def test_a_rerun_and_a_resume_leave_the_reserve_to_the_script(disk, resumes, roo
         if resumes:
             ema.load_state_dict(state)
         ema.update(model)
-        ema.score(accuracy=1)
+        ema.flush()
         disk.settle()
         assert disk.free() >= 4 and (disk.checkpoints() == [9]) == (room < 5)
     disk.settle()
@@ -359,7 +359,7 @@ def test_a_sigterm_before_a_refusal_still_gets_the_last_checkpoint(disk):
 
 def test_the_best_is_read_from_a_checkpoint_of_that_version(disk):
     disk.start()
-    disk.leave(3.5)
+    disk.leave(1.5)
     with disk.trainer() as trainer:
         disk.score(trainer, 1, accuracy=1)
         with pytest.raises(emad.NoVersionError):
@@ -380,10 +380,11 @@ def test_the_best_is_read_from_a_checkpoint_of_that_version(disk):
 
 def test_a_checkpoint_of_a_step_that_was_averaged_again_is_not_the_best(disk):
     disk.start()
-    disk.leave(4.5)
     with disk.trainer() as trainer:
         push(disk, trainer, 1)
+        disk.leave(1.5)
         disk.score(trainer, 2, accuracy=1)
+    disk.leave(4.5)
     with disk.trainer(start_step=1, rewind="continue") as trainer:
         push(disk, trainer, 2)
     disk.settle()

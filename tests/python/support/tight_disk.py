@@ -38,6 +38,9 @@ class Disk:
         self.state = self.path / "state"
 
     def start(self, *settings):
+        """The reserve is that of one checkpoint, which keeps the tests' disks small. "#keep-free" gives the default."""
+        if not any("keep-free" in setting for setting in settings):
+            settings = ("keep-free=4", *settings)
         self.process.configuration.write_text("\n".join(["[checkpoint]", *settings, ""]))
         self.state.mkdir(exist_ok=True)
         self.process.start(self.state)

@@ -247,5 +247,5 @@ def test_a_score_counts_at_all_nodes_and_each_keeps_its_part_of_the_best(togethe
     with together.view(name, best="accuracy") as view:
         assert view.step == 1
         assert np.array_equal(view["w"], whole_at(1))
-        view.score(speed=3)
-    assert [client.scores(name)["speed"]["best"]["step"] for client in together.nodes] == [1, 1]
+        view.score(loss=3)
+    assert [client.scores(name)["loss"]["best"]["step"] for client in together.nodes] == [1, 1]

@@ -9,7 +9,7 @@
 #include "tests/run_suite.h"
 
 enum { BYTES = 10, RESERVE_BYTES = 40 };
-enum kind { UNASKED, REQUIRED, YIELDED };
+enum kind { UNASKED, REQUIRED, ASKED_BEST, YIELDED };
 
 /* One letter for each member of enum room_class, and of enum room_fate. */
 static const char CLASSES[] = "vcloCBR", FATES[] = ".<>";
@@ -35,6 +35,9 @@ static const struct row {
 	{"an outdated best stays if the write fits", "o", ".", 10, UNASKED, true},
 	{"and goes otherwise", "o", "<", 9, UNASKED, true},
 	{"the last checkpoint only has to fit", "R", ".", 10, REQUIRED, true},
+	{"an asked best needs room for its checkpoint", "R", ".", 19, ASKED_BEST, false},
+	{"and no more", "R", ".", 20, ASKED_BEST, true},
+	{"but spares still make room for the reserve", "vv", "<<", 20, ASKED_BEST, true},
 	{"a write that has yielded leaves the results", "vloCR", "<<...", 10, YIELDED, false},
 };
 
@@ -42,7 +45,7 @@ START_TEST(decides_from_the_free_space_and_the_files)
 {
 	const struct row *row = &rows[_i];
 	const struct room_write write = {BYTES, row->free_bytes, RESERVE_BYTES, row->kind == REQUIRED,
-					 row->kind == YIELDED};
+					 row->kind == ASKED_BEST, row->kind == YIELDED};
 	const size_t count = strlen(row->files);
 	struct room_file files[8];
 	char fates[8] = "";

@@ -165,6 +165,9 @@ def test_frozen_weights_stay_exact_in_every_version_and_through_a_restart(own_da
             ema.flush()
             with client.view(ema.name) as view:
                 assert torch.equal(view.state_dict()["first.weight"], model["first"].weight)
-            if step == 5:
+            if step == 3:  # While this version is held, updates need a slot that has never had the weights.
+                held = client.view(ema.name)
+            if step == 8:
+                held.close()
                 own_daemon.stop()
                 own_daemon.start()

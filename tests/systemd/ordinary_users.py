@@ -367,6 +367,8 @@ def the_page_works_once_http_is_turned_on(host):
 
 
 def runs_are_private_until_the_guides_lines_share_them(host):
+    # The service has been stopped, and only runs in memory have metrics.
+    python(host, "bob", PUSH.replace("push(1", "push(2"), "bob/net")
     url = by(host, "bob", "emactl page").stdout.strip()
     fetch = "import sys, urllib.request; print(urllib.request.urlopen(sys.argv[1]).read())"
     reads = "show bob/net", "history bob/net", "scores bob/net", "export bob/net -o $(mktemp -d)/net.safetensors"

@@ -83,6 +83,7 @@ PACKAGE_LAYERS = (
     "_sums",
     "_emactl",
     "_view",
+    "_evaluator",
     "_watch",
     "_publish",
     "_trainer",

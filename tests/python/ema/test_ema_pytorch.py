@@ -63,6 +63,15 @@ def test_values_are_equal_and_states_load_both_ways(client, name, settings):
             assert_same(trained(None, 7, 1, resumed).state_dict(), theirs.state_dict())
 
 
+def test_a_write_to_an_ignored_tensor_stays(client, name):
+    theirs = trained(peers.ema_pytorch_class(), 8, **SETTINGS["names"])
+    with trained(emad.torch.EMA, 8, client=client, name=name, **SETTINGS["names"]) as ours:
+        for ema in (theirs, ours):
+            torch.nn.init.constant_(ema.ema_model[0].weight, 7)
+            trained(None, 6, 1, ema)
+        assert_same(ours.state_dict(), theirs.state_dict())
+
+
 def test_a_scripted_model_is_averaged(client, name):
     model = torchscript.script(zoo.build("batch-norm"))
     theirs = peers.ema_pytorch_class()(model, **EARLY)

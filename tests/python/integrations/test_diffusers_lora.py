@@ -96,8 +96,7 @@ def test_the_directorys_name_selects_one_of_a_models_adapters(run, client, name,
     parts = {"unet": component("unet", ("student", "default")[::order])}
     holder = holder_of(parts) if is_held else parts["unet"]
     done = export(run, client, name, holder, parts, tmp_path / "checkpoint", dict, "student")
-    # Where the file has the EMA's own names, scripts rely on getting `default`.
-    assert (done.returncode, ".student." in done.stderr) == ((0, True) if is_held else (64, False))
+    assert (done.returncode, ".student." in done.stderr) == (64, True)
     like = (tmp_path / "checkpoint").rename(tmp_path / "student")
     done = run("export", name, "--like", like, "-o", tmp_path / "selected")
     assert (done.returncode, done.stderr) == (0, "")

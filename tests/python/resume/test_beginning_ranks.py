@@ -47,12 +47,16 @@ def train(kind, name, seed, first, last, checkpoint=None, late=False, decay=0.5)
                 given = checkpoint[0][key]
                 parameter.copy_(torch.distributed.tensor.distribute_tensor(given, parameter.device_mesh, parameter.placements)
                                 if hasattr(parameter, "placements") else given)
+    if checkpoint:
+        optimizer.load_state_dict(optimizer.state_dict())
     for step in range(first, last + 1):
         inputs = torch.randn(8, 6, generator=torch.Generator().manual_seed(step))
         optimizer.zero_grad()
         model(inputs).square().mean().backward()
         optimizer.step()
         ema.update(model)
+    if last == 4:
+        ema.score(accuracy=1)  # This stores the step to which the training goes back.
     kept = {key: whole(value) for key, value in plain.state_dict().items()}
     average = {key: whole(value) for key, value in ema.state_dict()["ema"].items()}
     updates = ema.updates
@@ -114,6 +118,7 @@ for seed, steps in ((1, 4), (2, 8)):
     ema = emad.torch.ModelEMA(stage, optimizer=optimizer, name=sys.argv[1], group=dist.group.WORLD, timeout=240)
     if kept:
         stage.load_state_dict(kept)
+        optimizer.load_state_dict(optimizer.state_dict())
     for _ in range(4):
         stage[f"stage{rank}"](torch.ones(4)).sum().backward()
         optimizer.step()

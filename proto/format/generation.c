@@ -196,7 +196,7 @@ static int summary_get(const json_t *root, struct generation_summary *summary, s
 int generation_parse(const char *text, size_t text_bytes, struct generation_summary *ret_summary, json_t **ret_root,
                      struct reason *reason)
 {
-	struct generation_summary summary;
+	struct generation_summary summary = {0};
 	json_t *root = NULL;
 	int code;
 

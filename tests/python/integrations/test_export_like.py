@@ -49,9 +49,12 @@ def test_transformers_loads_the_average(run, client, name, tmp_path, case, wrapp
     saving(saving.config_class(**MODELS[case][2])).save_pretrained(tmp_path / "base", max_shard_size="20KB")
     model = loading.from_pretrained(tmp_path / "base")
     state = averaged(torch.nn.ModuleDict({"net": model}) if wrapped else model, name, client)
-    done = run("export", name, "--like", tmp_path / "base", "-o", tmp_path / "out")
-    assert done.returncode == 0, done.stderr
-    assert ("score.weight" in done.stderr) if saving is not loading else not done.stderr
+    command = "export", name, "--like", tmp_path / "base", "-o", tmp_path / "out"
+    done = run(*command)
+    if saving is not loading:
+        assert done.returncode == 64 and "score.weight" in done.stderr
+        done = run(*command, "--skip", "*score.weight")
+    assert (done.returncode, done.stderr) == (0, "")
     assert_has(
         saving.from_pretrained(tmp_path / "out"),
         state,

@@ -117,7 +117,7 @@ def test_a_run_in_which_an_earlier_release_stored_the_base_resumes(client, name)
     state = {key: value.detach() for key, value in model.named_parameters()}
     with client.trainer(name, state, profiles={"ema": HALF}) as trainer:
         trainer.push(1, state, wait=True)
-    with emad.torch.ModelEMA(model, schedule=HALF, name=name, client=client) as ema:
+    with emad.torch.ModelEMA(model, schedule=HALF, name=name, client=client, resume="must") as ema:
         expected = model.eval()(Job.batch(0))
         ema.update(model)
         assert ema.updates == 2

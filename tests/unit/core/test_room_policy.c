@@ -44,8 +44,12 @@ static const struct row {
 START_TEST(decides_from_the_free_space_and_the_files)
 {
 	const struct row *row = &rows[_i];
-	const struct room_write write = {BYTES, row->free_bytes, RESERVE_BYTES, row->kind == REQUIRED,
-					 row->kind == ASKED_BEST, row->kind == YIELDED};
+	const struct room_write write = {BYTES,
+					 row->free_bytes,
+					 RESERVE_BYTES,
+					 row->kind == REQUIRED,
+					 row->kind == ASKED_BEST,
+					 row->kind == YIELDED};
 	const size_t count = strlen(row->files);
 	struct room_file files[8];
 	char fates[8] = "";

@@ -17,7 +17,7 @@ from .._models.loading import is_plain
 
 
 class _Carrier(torch.Tensor):
-    __torch_function__ = torch.nn.Parameter.__torch_function__  # type: ignore[assignment]  # Results are plain tensors.
+    __torch_function__ = torch.nn.Parameter.__torch_function__  # Results are plain tensors.
     extras: Mapping[str, Any]
 
     def __create_write_items__(self, fqn: str, _object: Any) -> list[Any]:
@@ -32,7 +32,7 @@ class _Carrier(torch.Tensor):
         return plain
 
     def __reduce_ex__(self, protocol: Any) -> Any:
-        return self.detach().__reduce_ex__(protocol)
+        return self.detach().__reduce_ex__(protocol)  # type: ignore[no-untyped-call]
 
     def __deepcopy__(self, memo: dict[int, Any]) -> _Carrier:
         return _carrier_of(self.detach().clone(), copy.deepcopy(self.extras, memo))

@@ -17,7 +17,7 @@ from .._base.restarts import AWAY
 from .._errors import BusyError, Error, TimeoutError
 from .._files.torch_files import map_safetensors
 from .._group.lineage import shared_step
-from .._tensors import local_part
+from .._tensors import is_opaque, local_part
 from .._warn import DaemonWarning, warn
 from .pusher import Pusher
 from .reader import Consume, Version
@@ -34,7 +34,8 @@ _ABSENT = 0x7FC0E3AD  # A float32 NaN that no arithmetic gives.
 def is_absent(values: Iterable[Any]) -> bool:
     """Whether these tensors were saved in place of an EMA that was out of reach."""
     dense = (one for one in values if isinstance(one, torch.Tensor) and one.layout is torch.strided)
-    firsts = (local_part(one).detach().flatten()[:1] for one in dense if one.dtype is torch.float32 and not one.is_meta)
+    floats = (local_part(one) for one in dense if one.dtype is torch.float32 and not one.is_meta)
+    firsts = (one.detach().flatten()[:1] for one in floats if not is_opaque(one))
     return any(one.isnan().any() and one.clone().view(torch.int32).item() == _ABSENT for one in firsts)
 
 

@@ -40,7 +40,7 @@ def inspect(path: os.PathLike[str], tensors: Mapping[str, StoredTensor]) -> tupl
     """Returns the emad_merge_rule of each tensor, and warnings."""
     rows = (abi.CMergeTensor * len(tensors))(
         *(
-            (_encoded(name), one.dtype.name.encode(), len(one.shape), math.prod(one.shape))
+            abi.CMergeTensor(_encoded(name), one.dtype.name.encode(), len(one.shape), math.prod(one.shape))
             for name, one in tensors.items()
         )
     )
@@ -67,7 +67,7 @@ def compute(
         return int(values.ctypes.data)
 
     rows = (abi.CMergeTerm * len(terms))(
-        *((os.fsencode(path), own.name.encode(), weight) for path, own, weight in terms)
+        *(abi.CMergeTerm(os.fsencode(path), own.name.encode(), weight) for path, own, weight in terms)
     )
     reader = _callback(_READER, address_of, raised)
     piece = abi.CMergePiece(_encoded(name), rule, rows, len(rows), dtype.name.encode(), result.nbytes, reader)
@@ -83,7 +83,7 @@ def check_inputs(
     """Raises if an input would count twice, or is the output. Each has its path, its step, and whether it is merged."""
     raised: list[BaseException] = []
     rows = (abi.CMergeInput * len(inputs))(
-        *((os.fsencode(path), step is not None, step or 0, is_merged) for path, step, is_merged in inputs)
+        *(abi.CMergeInput(os.fsencode(path), step is not None, step or 0, is_merged) for path, step, is_merged in inputs)
     )
     hasher = _callback(_CHECKSUM, checksum, raised)
     arguments = ctypes.byref(abi.CMergeInputs(rows, len(rows), hasher)), _library.text(shape, "shape")

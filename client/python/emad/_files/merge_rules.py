@@ -83,7 +83,10 @@ def check_inputs(
     """Raises if an input would count twice, or is the output. Each has its path, its step, and whether it is merged."""
     raised: list[BaseException] = []
     rows = (abi.CMergeInput * len(inputs))(
-        *(abi.CMergeInput(os.fsencode(path), step is not None, step or 0, is_merged) for path, step, is_merged in inputs)
+        *(
+            abi.CMergeInput(os.fsencode(path), step is not None, step or 0, is_merged)
+            for path, step, is_merged in inputs
+        )
     )
     hasher = _callback(_CHECKSUM, checksum, raised)
     arguments = ctypes.byref(abi.CMergeInputs(rows, len(rows), hasher)), _library.text(shape, "shape")

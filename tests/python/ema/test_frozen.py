@@ -84,6 +84,18 @@ def test_an_update_does_not_touch_frozen_weights(client, name, kind):
                 assert any((value == 12345).any() for value in view.state_dict().values())
 
 
+def test_a_write_to_one_row_of_frozen_prototypes_is_averaged_at_once(client, name):
+    model = make_model(rows=20_000)
+    model["first"].requires_grad_()
+    theirs = swa_utils.AveragedModel(model, **AVERAGE)
+    with emad.torch.AveragedModel(model, client=client, name=name, **AVERAGE) as ours:
+        for step in range(12):
+            model["second"].weight.data[2400] += step > 5
+            ours.update_parameters(model)
+            theirs.update_parameters(model)
+        assert torch.equal(ours.module["second"].weight, theirs.module["second"].weight)
+
+
 def _write_through_data(model):
     model["first"].weight.data.mul_(0.5)
 

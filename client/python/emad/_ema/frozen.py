@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from ctypes import c_uint64, c_void_p
+from itertools import compress
 from typing import Any
 
 import torch
@@ -20,11 +21,17 @@ class Frozen:
     def __init__(self, sources: Sequence[Source]) -> None:
         self._count = len(sources)
         self._indices = [index for index, one in enumerate(sources) if one.bytes >= _BYTES_MIN and not one.is_buffer]
+        self._sizes = [sources[index].bytes for index in self._indices]
+        self._parameter_bytes = sum(one.bytes for one in sources if not one.is_buffer)
         self._versions = [0] * len(self._indices)
 
     def report(self, handle: c_void_p, tensors: Sequence[Any]) -> None:
         """Must precede each push of `tensors`."""
         versions = [_version_of(tensors[index]) for index in self._indices]
+        # Only a frozen base is left out. Scripts write rows of lesser frozen parameters, such as prototypes, through
+        # .data, which PyTorch does not count.
+        if 2 * sum(compress(self._sizes, versions)) <= self._parameter_bytes:
+            versions = [0] * len(versions)
         if versions == self._versions:
             return
         given = (c_uint64 * self._count)()

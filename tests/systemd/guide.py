@@ -74,7 +74,8 @@ def a_daemon_for_everybody_is_installed(host):
     host.run("sh", "-ec", "USER=alice\n" + in_checkout(host, typed("README.md", "## Run it as a service")))
     assert "emad 0" in by_alice(host, "emactl ping")
     said = host.run("sh", "-ec", "HOME=/var/alice\n" + in_checkout(host, typed("README.md", "## Use it from C"))).stdout
-    assert "weight" in said and "examples/c" in by_alice(host, "emactl list"), said
+    assert "weight" in said and "examples/c" in host.run("emactl", "list").stdout, said
+    assert "examples/c" not in by_alice(host, "emactl list")  # root has trained it
 
 
 def settings_are_checked_and_applied(host):

@@ -1,6 +1,6 @@
 /*
  * Keeping averages on disk, through a host that writes when the test says so: what is due, that its slot stays as it is
- * until it is written, and that nobody waits for that.
+ * until it is written, and that with policy=coalesce nobody waits for that.
  */
 #include "tests/unit/one_service.h"
 
@@ -16,6 +16,7 @@
 #include <string.h>
 
 static struct fake_trainer trainer;
+static const char *policy = "coalesce";
 
 static void start(uint64_t slot_count, const char *state_dir)
 {
@@ -25,6 +26,7 @@ static void start(uint64_t slot_count, const char *state_dir)
 	host.holds_files = true;
 	fake_host_start(&host);
 	fake_trainer_init(&trainer, &host, "run42/net", fake_manifest(0, 1));
+	trainer.policy = policy;
 }
 
 /* Two profiles, of which the one has a file every 4 steps and the other every 6, 3 of them at most. */
@@ -245,6 +247,23 @@ START_TEST(with_a_fourth_slot_the_newest_one_waits_until_it_is_written)
 	ck_assert_uint_eq(host.file_count, 0);
 	/* No pin is left over: all slots can be used again. */
 	push_until(41, 43);
+}
+END_TEST
+
+START_TEST(with_policy_block_updates_wait_and_nothing_is_skipped)
+{
+	host_end();
+	policy = "block";
+	start_two(3 + (uint64_t)_i);
+	policy = "coalesce";
+	for (uint64_t step = 1; step <= 24; step++) {
+		fake_trainer_fill(&trainer, 0, (float)step);
+		(void)fake_host_expect(&host, answered(fake_trainer_push(&trainer, step, 0, true)), 0);
+	}
+	while (host.file_count > 0)
+		fake_host_write(&host);
+	ck_assert_uint_eq(counters()->snapshots_written, 24 / 4 + 24 / 6);
+	ck_assert_uint_eq(counters()->snapshots_skipped, 0);
 }
 END_TEST
 
@@ -726,6 +745,7 @@ static void walk_register(void)
 		trainer.profiles[1] = walk_profiles[4 + random_below(&random_state, 2)];
 		trainer.profile_count = 2;
 		trainer.resume = anew ? "never" : "adapt";
+		trainer.policy = policy;
 		number = fake_trainer_register(&trainer);
 		watch();
 		walk_answered(number);
@@ -819,6 +839,7 @@ int main(void)
 	tcase_add_test(tcase, the_slot_stays_as_it_is_while_updates_go_on);
 	tcase_add_test(tcase, what_comes_due_meanwhile_is_skipped_where_updates_need_its_slot);
 	tcase_add_test(tcase, with_a_fourth_slot_the_newest_one_waits_until_it_is_written);
+	tcase_add_loop_test(tcase, with_policy_block_updates_wait_and_nothing_is_skipped, 0, 3);
 	tcase_add_test(tcase, the_log_tells_of_skipped_files_when_the_next_one_is_written);
 	tcase_add_test(tcase, a_file_that_cannot_be_written_is_given_up_and_told);
 	tcase_add_test(tcase, without_memory_a_file_is_given_up_and_the_training_goes_on);

@@ -48,10 +48,15 @@ def typed(own_daemon: Any, emactl: Path, tmp_path: Path, monkeypatch: pytest.Mon
 
     def run(page: str, heading: str, before: str) -> dict[str, Any]:
         variables: dict[str, Any] = {}
+        scripts.append(variables)
         exec(program(before, examples(page, heading)), variables)  # noqa: S102
         return variables
 
-    return run
+    scripts: list[dict[str, Any]] = []
+    yield run
+    for variables in scripts:
+        if "ema" in variables:
+            variables["ema"].close()  # as the script's exit would
 
 
 @pytest.mark.parametrize("library", RUN)

@@ -95,6 +95,7 @@ struct daemon {
 	bool is_leaving; /* it was asked to end, and stops when its users have exited */
 	bool stopping;
 	bool hurried; /* a second signal has come: do not wait for snapshots that were accepted */
+	bool ends_idle; /* the loop was stopped because nothing was left to do */
 	int error;    /* why the running daemon must end */
 	struct reason *reason;
 };

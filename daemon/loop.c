@@ -18,7 +18,8 @@ static void on_sleep(uv_prepare_t *sleep)
 		sockets_classify(daemon);
 	daemon->groups_changed = false;
 	timers_set_due(daemon);
-	if (daemon->stopping && service_idle(daemon->service))
+	daemon->ends_idle = daemon->stopping && service_idle(daemon->service);
+	if (daemon->ends_idle)
 		uv_stop(&daemon->loop);
 	if (!daemon->stopping && !daemon->listening && !service_recovering(daemon->service))
 		sockets_open(daemon);

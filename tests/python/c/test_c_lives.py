@@ -26,10 +26,12 @@ class Life:
         self.checkpoints: list[tuple[Checkpoint, Scores]] = []
         self.losses = self.draw.sample(range(1000), 1000)
         self.scores: Scores = {}
+        self.only_reads = False
 
     def start(self) -> Job:
         start, scores = self.draw.choice([(None, {}), *self.checkpoints[-1:] * 2, *self.checkpoints])
         self.scores = dict(scores)
+        self.only_reads = start is not None  # Such a job leaves the stored run as it was.
         world, tcp = self.draw.randint(1, 3), self.draw.random() < 0.4
         print(f"job: {world=}, {tcp=}, from {start and (start.ema.step, start.ema.missed)}")
         if world > 1 and self.draw.random() < 0.25:
@@ -104,7 +106,7 @@ class Life:
                 shutil.rmtree(self.host.daemon.directory / "state")
                 self.checkpoints = [(checkpoint, {}) for checkpoint, _ in self.checkpoints]
             self.host.daemon.start()
-        if ending == "close" and daemon != "loses its disk":
+        if ending == "close" and daemon != "loses its disk" and not self.only_reads:
             evaluator = self.host.evaluator(every=1000)
             assert_same(evaluator.view("next", -1).values, job.ema.values)
             assert evaluator.view("next", -1) is None
@@ -118,6 +120,7 @@ class Life:
             for event in self.draw.choices(3 * usual + rare, k=self.draw.randint(0, 8)):
                 print(f"  {event.__name__} at step {job.ema.step}")
                 event(job)
+                self.only_reads &= event not in (self.train, self.score, self.read_before_a_late_rank)
             self.check_scores()
             self.end(job)
 

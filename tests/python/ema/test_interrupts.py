@@ -353,8 +353,7 @@ class Sweep:
     def _observe(self, training, looks):
         seen = {"has gradients": torch.is_grad_enabled(), "raw weights": plain(training.model.state_dict())}
         if self._call == "close":
-            training.ema.close()
-            training.ema = training.make()
+            restarted(training)
         elif looks and self._call not in ("constructor", "update-displaced"):
             seen["state"] = plain(training.ema.state_dict())
         training.train(2)

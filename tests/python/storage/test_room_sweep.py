@@ -7,6 +7,8 @@ from typing import NamedTuple
 import emad
 import pytest
 from conftest import sampled
+from emad._scores import give
+from emad._view import versions_of
 from tight_disk import NAME, Disk, weights
 
 pytestmark = [pytest.mark.sweep, pytest.mark.filterwarnings("ignore::emad.DaemonWarning")]
@@ -53,7 +55,8 @@ def train(disk, kind, script):
             if step % 2:
                 continue
             with disk.client.view(NAME) as view:
-                view.score({name: abs(step - best) for name, best in best_steps.items()}, lower=True)
+                scores = {name: abs(step - best) for name, best in best_steps.items()}
+                give(versions_of(view), scores, lower=True, waits=False)  # as a callback does
             disk.settle()
             try:
                 script_save(disk, script, step, len(profiles))

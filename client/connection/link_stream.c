@@ -6,6 +6,7 @@
 #include <stdatomic.h>
 #include <stdlib.h>
 #include <string.h>
+#include <time.h>
 #include <unistd.h>
 
 #include "client/connection/answer_wait.h"
@@ -26,15 +27,19 @@ int stream_prepare(struct connection *connection)
 /* Waits for the operation that has begun. Returns NNG's code. */
 static int stream_wait(struct connection *connection)
 {
-	const int64_t tick_ms = wait_deadline(ANSWER_TICK_MS);
-	const struct timespec tick = {.tv_sec = tick_ms / 1000, .tv_nsec = tick_ms % 1000 * 1000000};
+	struct timespec tick;
 	bool is_done;
 
+	/* The wheel's glibc cannot wait by the monotonic clock. A change of the date only moves the tick. */
+	clock_gettime(CLOCK_REALTIME, &tick);
+	tick.tv_nsec += ANSWER_TICK_MS * 1000000L;
+	tick.tv_sec += tick.tv_nsec / 1000000000;
+	tick.tv_nsec %= 1000000000;
 	/* If the alarm has closed the stream, that ended only what NNG had begun before. A later operation would wait for ever. */
 	if (atomic_load(&connection->is_late))
 		nng_stream_close(connection->stream);
 	/* One tick starts the watch for signals. They end the wait only with this request, which NNG cannot break off. */
-	is_done = sem_clockwait(&connection->done, CLOCK_MONOTONIC, &tick) == 0;
+	is_done = sem_timedwait(&connection->done, &tick) == 0;
 	if (!is_done)
 		(void)answer_wait_tick();
 	nng_aio_wait(connection->aio);

@@ -70,6 +70,8 @@ def tensors_of(module):
 def is_current():
     try:
         found = all(map(torch.equal, tensors_of(module()), tensors_of(model)))
+        # A replica that has not recovered yet gets the newest EMA within reach, but has another count.
+        found = found and (event != "assign" or count() == 3)
     except emad.Error:
         found = False
     told = [None, None]

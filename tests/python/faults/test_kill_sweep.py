@@ -177,12 +177,14 @@ def test_killed_at_a_call_of_a_checkpoint_the_acknowledged_one_is_there(training
                     trainer.push(step, weights(step), wait=True)
                 yield Average(0, weights(0)) if starts else training.acknowledged.next()
 
-    with update() as after:
-        tracer = Tracer(process, "-o", str(tmp_path / "trace"))
-        assert checkpoint_is_answered(process, emactl)
-        tracer.end()
-    training.acknowledged = after
-    training.advance()
+    # Archiving a run deletes its older checkpoints. The first run has more of them than those of the rounds below.
+    for _ in range(1 + starts):
+        with update() as after:
+            tracer = Tracer(process, "-o", str(tmp_path / "trace"))
+            assert checkpoint_is_answered(process, emactl)
+            tracer.end()
+        training.acknowledged = after
+        training.advance()
     calls = calls_of(tmp_path / "trace")
     assert {"openat", "write", "fsync", "close", "mkdirat", "renameat", "unlinkat" if not starts else "renameat2"} <= {name for _, name in calls}
     assert len(calls) > 40

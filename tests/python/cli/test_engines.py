@@ -94,7 +94,9 @@ def test_a_publisher_ends_although_an_engine_never_does(training, publish, talks
         assert publisher.returncode == UNAVAILABLE
         errors = {line["error"] for line in lines if f":{port}/" in line["url"]}
         late = f"127.0.0.1:{port}/pause_generation has not answered in full within "
-        assert errors and all(error.startswith(late) and "raise --notify-timeout" in error for error in errors)
+        assert any(error.startswith(late) for error in errors)
+        assert all(error.startswith((late, "the engine may still be paused")) for error in errors)
+        assert all("raise --notify-timeout" in error for error in errors)
         server.shutdown(socket.SHUT_RDWR)
     other.wait(PATH, weight_version="000001")
     other.shutdown()

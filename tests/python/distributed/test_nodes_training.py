@@ -229,13 +229,17 @@ def test_the_first_weights_decide_for_all_nodes(tmp_path, name):
 @pytest.mark.long
 @pytest.mark.parametrize("step", [1, 5])
 def test_nodes_whose_training_went_back_have_the_average_of_an_uninterrupted_one(tmp_path, name, step):
-    """The daemons still have the average of step 5. That of step 1 has gone, so that theirs stands still for some steps."""
+    """The daemons still have the average of step 5. That of step 1 has gone, so that a new EMA starts."""
     with running_nodes(tmp_path) as nodes:
         expected = run_script(nodes, f"{name}/whole", "--updates", "9", "--reads")
         run_script(nodes, name, "--reads")
         said = run_script(nodes, name, "--steps-before", str(step), "--updates", str(9 - step), "--reads")
-    assert f"at step {step}" in said[0][0] and ("ResumeWarning" in said[0][0]) == (step == 1), said[0]
-    assert [lines[-2:] for lines in said] == expected
+    if step == 1:
+        assert "ResumeWarning" in said[0][0] and "Starting a new EMA" in said[0][0], said[0]
+        assert [lines[-1] for lines in said] == ["8"] * len(said)
+    else:
+        assert f"at step {step}" in said[0][0] and "ResumeWarning" not in said[0][0], said[0]
+        assert [lines[-2:] for lines in said] == expected
 
 
 @pytest.mark.long

@@ -41,9 +41,10 @@ class Case(NamedTuple):
 
     @property
     def is_complete(self):
-        """Whether the checkpoint has the whole EMA. torch.distributed.checkpoint drops the metadata of a module's state."""
+        """Whether the checkpoint has the whole EMA. An older torch.distributed.checkpoint drops a module's profiles."""
         if self.way in ("dcp", "recipe"):
-            return self.profiles == 1 or self.kind not in ("AveragedModel", "ModelEmaV3", "EMA") or self.is_sharded
+            is_module = self.kind in ("AveragedModel", "ModelEmaV3", "EMA") and not self.is_sharded
+            return self.profiles == 1 or not is_module or torch.__version__ >= (2, 5)
         if self.way == "assignment":
             return self.profiles == 1 and (
                 self.dtype == "float32" or (self.kind == "ExponentialMovingAverage" and not self.is_sharded)

@@ -207,7 +207,7 @@ def test_keys_filter_and_sort_the_table_in_any_window(terminal, model):
     shown.wait("STEPS/S")
     shown.type("/nosuchmodel\n")
     shown.wait("filter: nosuchmodel ")
-    shown.type("/" + model[:60] + "\nl")
+    shown.type("/" + model[:20] + "\nl")
     shown.wait("sorted by lag|lag")
     shown.type("R")
     shown.wait("reversed")

@@ -112,7 +112,8 @@ def test_an_average_holds_whole_snapshots_whoever_changes_weights(client, name, 
     waits = (
         "other" in changed_by and optimizers._register is not None
     )  # PyTorch 1.13 does not tell of other optimizers' steps
-    with ModelEMA(model, optimizer=given, schedule="constant:decay=0", name=name, client=client) as ema:
+    options = {"optimizer": given, "non_blocking": True, "schedule": "constant:decay=0"}
+    with ModelEMA(model, name=name, client=client, **options) as ema:
         for _ in range(CHECKED_STEPS):  # the writes begin later
             given.step()
             ema.update(model)

@@ -312,23 +312,23 @@ def test_buffers_are_those_of_the_update_although_forward_changes_them(client, n
 
 
 @pytest.mark.long
-def test_an_update_returns_long_before_the_copy_is_done_with_an_optimizer(client, name):
+def test_a_non_blocking_update_leaves_the_copy_to_another_thread(client, name):
     model = torch.nn.Sequential(*[torch.nn.Linear(1024, 1024) for _ in range(16)])
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 
-    def blocked(optimizer):
-        """The shortest of several updates, because a busy machine makes some longer."""
-        times = []
-        with ModelEMA(model, optimizer=optimizer, name=name, client=client, resume="never") as ema:
+    def blocked(non_blocking):
+        """The least CPU time that the calling thread spends in an update."""
+        times, options = [], {"optimizer": optimizer, "non_blocking": non_blocking}
+        with ModelEMA(model, name=name, client=client, resume="never", **options) as ema:
             for _ in range(12):
-                began = time.perf_counter()
+                began = time.thread_time()
                 ema.update(model)
-                times.append(time.perf_counter() - began)
+                times.append(time.thread_time() - began)
                 ema.flush()
                 ema.fence()  # as the next step would; the first updates are copied at once
         return min(times)
 
-    assert blocked(optimizer) < blocked(None) / 4  # typically 1/100, for 64 MiB
+    assert blocked(True) < blocked(False) / 4  # typically 1/100, for 64 MiB
 
 
 @pytest.mark.long

@@ -1,6 +1,7 @@
 """A daemon that is gone costs a job neither its checkpoint nor a validation, as long as any EMA is within reach."""
 
 import copy
+import shutil
 
 import emad
 import pytest
@@ -70,13 +71,18 @@ def test_without_any_ema_the_state_is_nan_and_resumes_by_name(own_daemon, client
         assert second.train(3).shown() == wanted
 
 
-def test_the_checkpoint_of_an_earlier_run_is_not_taken(own_daemon, client, name):
+def test_the_checkpoint_of_an_earlier_run_is_not_taken(own_daemon, client, name, tmp_path):
     with Training("ModelEMA", seed=1, name=name, client=client).train(2).ema as earlier:
         earlier.flush()
         client.checkpoint(name)
+    directory = client.history(name)["directory"]
+    shutil.copytree(directory, tmp_path / "earlier")
     job = Training("ModelEMA", name=name, client=client).train(4)
     job.ema.flush()
     own_daemon.kill()
+    # The new run's first checkpoint takes the place of the earlier run's, sooner or later. Here it has not yet.
+    shutil.rmtree(directory, ignore_errors=True)
+    shutil.copytree(tmp_path / "earlier", directory)
     assert all(one.isnan().all() for one in job.saved()["ema"].values() if one.is_floating_point())
     with pytest.raises(emad.AwayError), job.ema.average_parameters(job.model):
         pass

@@ -115,7 +115,8 @@ def test_models_for_which_too_few_files_may_be_open_at_once_are_served_one_after
         assert "LimitNOFILE=" in left["error"]
         process.logged("LimitNOFILE=")
         views.close()
-        models_make(client, [left["model"]])
+        with client.trainer(left["model"], WEIGHTS, profiles=PROFILES) as trainer:
+            trainer.push(2, WEIGHTS, wait=True)
         assert client.status()["left_on_disk"] == []
     assert process.stop() == 0
     process.start(under=limited("nofile", 1024))  # With a higher limit, as advised, all fit at once.

@@ -200,7 +200,8 @@ def daemons_of_this_host():
     wanted, found = f"--state-dir\0{os.environ['EMAD_STATE_DIR']}".encode(), []
     for process in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):
-            found += [int(process.name)] * (wanted in (process / "cmdline").read_bytes())
+            is_daemon = (process / "comm").read_text() == "emad\n"  # Its keeper has the same command line.
+            found += [int(process.name)] * (is_daemon and wanted in (process / "cmdline").read_bytes())
     return found
 
 

@@ -3,6 +3,7 @@
  */
 #pragma once
 
+#include <inttypes.h>
 #include <jansson.h>
 #include <math.h>
 #include <stdbool.h>
@@ -15,6 +16,11 @@
 static inline json_t *report_number(uint64_t value)
 {
 	return json_integer((json_int_t)value);
+}
+
+static inline json_t *report_run_id(uint64_t id)
+{
+	return json_text_string("%016" PRIx64, id);
 }
 
 /* JSON has no infinity: what is not finite is null. */

@@ -66,11 +66,13 @@ def test_a_job_resumes_by_name_between_two_copies(client, name, every, lost):
     assert second.train(60).ema.state_dict()["updates"] == 104 and client.show(name)["step"] == 104
 
 
-def test_a_job_whose_optimizer_has_no_state_resumes_too(client, name):
+@pytest.mark.parametrize(("options", "updates"), [({}, 1), ({"updates": 31}, 32), ({"resume": "auto"}, 29)])
+@pytest.mark.filterwarnings("ignore::emad.ResumeWarning")
+def test_a_job_whose_optimizer_counts_no_steps_resumes_between_copies_only_if_asked(client, name, options, updates):
     first = Job(client, name, optimizer="SGD").train(31)
     first.ema.close()
-    with pytest.warns(emad.ResumeWarning):
-        assert Job(client, name, optimizer="SGD").load(first.checkpoint()).train(1).ema.updates == 29
+    with Job(client, name, optimizer="SGD", **options).load(first.checkpoint()).train(1).ema as ema:
+        assert ema.updates == updates
 
 
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)

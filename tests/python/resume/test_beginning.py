@@ -114,6 +114,20 @@ def test_a_training_that_went_back_has_nothing_of_the_abandoned_steps(client, na
     assert 9 in [row["step"] for row in client.history(name)["archived"]]
 
 
+def test_rounded_weights_of_an_unknown_step_start_a_new_ema(client, name):
+    optimizer = functools.partial(torch.optim.SGD, momentum=0.5)
+    script = Script(client, name, optimizer=optimizer)
+    checkpoint = script.train(1, 5)
+    script.train(6, 9)
+    script.end()
+    start = checkpoint["model"] = {key: value.bfloat16().float() for key, value in checkpoint["model"].items()}
+    script = Script(client, name, optimizer=optimizer, checkpoint=checkpoint, loads_late=True)
+    with pytest.warns(emad.ResumeWarning, match="new EMA.*does not count its steps.*updates="):
+        weights = script.train(6, 6)["model"]
+    assert script.ema.updates == 1
+    torch.testing.assert_close(script.end(), {key: (start[key] + weights[key]) / 2 for key in start})
+
+
 def test_a_stored_model_that_is_tuned_with_a_new_optimizer_begins_anew(client, name):
     script = Script(client, name)
     checkpoint = script.train(1, 5)
@@ -151,7 +165,7 @@ def test_training_that_went_back_to_a_step_that_was_left_out_is_told_what_to_do(
     script = Script(client, name, checkpoint=checkpoint, **options)
     with pytest.warns(emad.ResumeWarning):
         script.train(7, 12)
-    assert script.ema.updates == (12 if optimizer is torch.optim.Adam else 14)  # SGD does not count its steps
+    assert script.ema.updates == (12 if optimizer is torch.optim.Adam else 6)  # SGD counts no steps, so it starts anew
     script.end()
     script = Script(client, name, checkpoint=checkpoint, updates=6, rewind="back", **options)
     script.train(7, 12)

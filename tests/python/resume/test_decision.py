@@ -116,9 +116,9 @@ TABLE = {
         (Facts("use", replace(EARLIER, versions=frozenset({0, 6})), optimizer="stepped"),
          Action.START_NEW, Reason.NO_EARLIER_VERSION, 0, 0),
     # With every="auto", the previous job may have copied only one step in EVERY_MAX.
-    "loaded stateless optimizer resumes a similar run with gaps":
+    "similar weights of an unknown step start a new run":
         (Facts("use", GAPS, optimizer="stateless", is_optimizer_loaded=True),
-         Action.CONTINUE, Reason.UNKNOWN_WEIGHTS, 8, 0),
+         Action.START_NEW, Reason.UNKNOWN_STEP, 0, 0),
     "stateless optimizer with a given every does not resume a similar run with gaps":
         (Facts("use", GAPS, optimizer="stateless"), Action.START_NEW, Reason.SIMILAR_WEIGHTS, 0, 0),
     "stateless optimizer with every auto does not resume a similar run without gaps":
@@ -336,7 +336,7 @@ def test_the_archived_run_with_the_best_evidence_comes_back():
         (Facts("use", FIRST, updates=1), False, True, False),
         (Facts("use", NEWEST, optimizer="fresh"), True, True, True),
         (Facts("use", NEWEST, resume="never"), False, True, True),
-        (Facts("use", ALIKE, optimizer="stepped"), True, False, False),
+        (Facts("use", ALIKE, optimizer="stepped", optimizer_steps=8), True, False, False),
         (Facts("use", EARLIER, loaded=BARE), True, True, False),
         (Facts("use", Run(8, match_step=5), loaded=BARE), True, False, False),
     ],

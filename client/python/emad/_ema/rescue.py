@@ -18,7 +18,7 @@ from .._errors import BusyError, Error, TimeoutError
 from .._files.torch_files import map_safetensors
 from .._group.lineage import shared_step
 from .._tensors import is_opaque, local_part
-from .._warn import DaemonWarning, warn
+from .._warn import DaemonWarning, ResumeWarning, warn
 from .pusher import Pusher
 from .reader import Consume, Version
 from .record import Phase
@@ -111,6 +111,13 @@ class Rescue:
         }  # fmt: skip
         state = held.Held(Incoming({}), version.step, views, {}, dtypes).as_state(session, None, with_values=True)
         return dataclasses.replace(state, updates=version.step, is_rescued=True)
+
+    def resume_by_name(self) -> None:
+        """Call it if the script has loaded a state that is_absent(). That still shows that the job resumes."""
+        self._resumer.on_optimizer_loaded()
+        if self._session.topology.is_first:
+            text = "the loaded state has no EMA, because the daemon was gone. It resumes from the stored run, if any"
+            warn(f"'{self._session.name}': {text}", ResumeWarning)
 
     def _newest(self) -> tuple[Version, dict[str, Tensors]]:
         version, view = self._of_module() or (Version(), {})

@@ -241,6 +241,25 @@ def test_a_first_score_of_a_version_that_has_gone_raises(reached, trainer, name)
     assert reached.scores(name) == {}
 
 
+@pytest.mark.parametrize("how", ["new run", "same step again", "step in the past"])
+def test_a_first_score_raises_only_for_a_version_of_the_current_run(reached, trainer, name, how):
+    push(trainer, 1, 2)
+    reached.checkpoint(name)
+    push(trainer, 3)
+    with reached.view(name) as view:
+        pass
+    push(trainer, 4, 5)
+    trainer.close()
+    start = {"new run": 0, "same step again": 2, "step in the past": 4}[how]
+    options = {"start_step": start, "rewind": "back"} if start else {"resume": "never"}
+    with reached.trainer(name, weights(0), profiles=PROFILES, **options) as second:
+        push(second, *range(start + 1, 16))
+        expected = pytest.raises(emad.NoVersionError) if start > view.step else pytest.warns(emad.MetricWarning)
+        with expected:
+            view.score(accuracy=0.9)
+    assert reached.scores(name) == {}
+
+
 def test_watched_versions_can_be_scored_late_and_by_two(reached, trainer, name):
     push(trainer, 1)
 

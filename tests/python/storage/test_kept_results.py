@@ -94,3 +94,17 @@ def test_a_reader_that_gives_no_score_has_nothing_written(disk):
         trainer.push(1, weights(1), wait=True)
         reader.view(NAME).close()
         assert disk.versions() == []
+
+
+def test_a_reader_that_stops_scoring_does_not_fill_the_disk(disk):
+    disk.start()
+    with disk.trainer() as trainer, emad.Client(disk.process.url, WAIT_SECONDS) as reader:
+        for step in range(1, 21):
+            trainer.push(step, weights(step), wait=True)
+            with reader.view(NAME) as view:
+                if step in (1, 15):
+                    view.score(accuracy=step)
+            if step == 14:
+                assert disk.versions() == [1, 2, 3, 4, 5]
+        disk.settle()
+        assert disk.best() == 15 and disk.versions()[-5:] == [15, 16, 17, 18, 19]

@@ -42,6 +42,11 @@ def play(make, attribute, method, decay):
         ema.load_state_dict(state)
         expected.copy_(saved)
         train()
+        variance = getattr(ema, attribute)[1].running_var.clone()
+        if dist.get_rank() == 1:
+            net[1].running_var.fill_(torch.inf)
+        train()
+        assert dist.get_rank() == 0 or torch.equal(getattr(ema, attribute)[1].running_var, variance)
         dist.barrier()
 
 

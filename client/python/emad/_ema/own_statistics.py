@@ -66,13 +66,18 @@ class OwnStatistics:
     @torch.inference_mode(False)
     @torch.no_grad()
     def _move(self, names: list[str], share: float) -> None:
-        targets = [self._places[name].raw() for name in names]
-        values = [self._values[name].to(target.device) for name, target in zip(names, targets)]
-        targets = [target.to(value.dtype) for target, value in zip(targets, values)]
-        self._values.update(zip(names, values))
-        # These take a few kernel launches for all tensors, and PyTorch's own EMA uses them too.
-        torch._foreach_mul_(values, 1 - share)  # noqa: SLF001
-        torch._foreach_add_(values, targets, alpha=share)  # noqa: SLF001
+        groups: dict[tuple[torch.device, torch.dtype], dict[str, torch.Tensor]] = {}
+        for name in names:
+            target = self._places[name].raw()
+            groups.setdefault((target.device, self._values[name].dtype), {})[name] = target
+        # Joined tensors take a few kernel launches for all layers.
+        for (device, dtype), targets in groups.items():
+            old = torch.cat([self._values[name].to(device).flatten() for name in targets])
+            new = torch.cat([target.flatten() for target in targets.values()]).to(dtype)
+            # A statistic that has overflowed stays out of the EMA, as on rank 0.
+            moved = torch.where(new.isfinite(), old.mul(1 - share).add_(new, alpha=share), old)
+            parts = moved.split([target.numel() for target in targets.values()])
+            self._values.update((name, part.view(targets[name].shape)) for name, part in zip(targets, parts))
 
 
 @torch.inference_mode(False)

@@ -107,3 +107,14 @@ void frozen_seal(struct frozen *frozen, const struct fill *fill, const uint8_t *
 	}
 	note->checksum = frozen->checksum = chain[0];
 }
+
+void frozen_describe(const struct fill *fill, const uint64_t *versions, struct frozen_note *note)
+{
+	for (uint32_t i = 0, bit = 0; i < fill->place_count && bit < FROZEN_COUNT_MAX; i++) {
+		if (fill->places[i].bytes < FROZEN_BYTES_MIN)
+			continue;
+		note->bits[bit / 8] |= (uint8_t)((versions[i] != 0) << bit % 8);
+		bit++;
+	}
+	note->checksum = layout_checksum(versions, fill->place_count * sizeof(versions[0])) | 1;
+}

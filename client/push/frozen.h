@@ -26,9 +26,10 @@ struct frozen_piece {
 
 struct frozen {
 	uint32_t count;
-	struct frozen_piece *pieces; /* owned; NULL until frozen_set */
-	uint64_t checksum;           /* of the stage that was last filled whole */
-	uint64_t turn;               /* counts the pushes, and moves the windows */
+	struct frozen_piece *pieces;     /* owned; NULL until frozen_set */
+	uint64_t checksum;               /* of the stage that was last filled whole */
+	uint64_t turn;                   /* counts the pushes, and moves the windows */
+	uint64_t taken[STAGE_COUNT_MAX]; /* by stage: its note's checksum when emad_stage_take has handed it out */
 };
 
 /* versions: one for each piece of `fill`. -ENOMEM. */
@@ -44,3 +45,6 @@ bool frozen_prepare(struct frozen *frozen, struct fill *fill, const void *const 
 
 /* Writes the checksum of a stage that was filled whole. */
 void frozen_seal(struct frozen *frozen, const struct fill *fill, const uint8_t *stage, struct frozen_note *note);
+
+/* Writes the bits and the checksum for a stage that the program fills itself. `versions` stand for the values. */
+void frozen_describe(const struct fill *fill, const uint64_t *versions, struct frozen_note *note);

@@ -5,7 +5,6 @@
 
 #include "client/memory/copy.h"
 #include "client/memory/prefault.h"
-#include "proto/wire/frozen.h"
 
 #include <errno.h>
 #include <inttypes.h>
@@ -129,12 +128,19 @@ void stage_map_thaw(const struct stage_map *map, uint32_t stage)
 		frozen_note_of(map->bytes, stage)->checksum = 0;
 }
 
-void stages_thaw(struct stages *stages, uint64_t number, uint32_t stage)
+uint64_t stages_note(struct stages *stages, uint64_t number, uint32_t stage, const struct frozen_note *note)
 {
+	uint64_t before = 0;
+
 	pthread_mutex_lock(&stages->lock);
-	if (stages->number == number)
-		stage_map_thaw(&stages->map, stage);
+	if (stages->number == number && stages->map.is_shared) {
+		struct frozen_note *own = frozen_note_of(stages->map.bytes, stage);
+
+		before = own->checksum;
+		*own = note ? *note : (struct frozen_note){0};
+	}
 	pthread_mutex_unlock(&stages->lock);
+	return before;
 }
 
 void stages_init(struct stages *stages)

@@ -16,6 +16,7 @@
 #include <stdbool.h>
 #include <stdint.h>
 
+#include "proto/wire/frozen.h"
 #include "proto/tensor/manifest.h"
 #include "proto/wire/layout.h"
 #include "proto/wire/status.h"
@@ -59,8 +60,11 @@ uint8_t *stage_map_stage(const struct stage_map *map, uint32_t stage);
 /* Notes that a stage does not hold the frozen weights (proto/wire/frozen.h), because something else is written there. */
 void stage_map_thaw(const struct stage_map *map, uint32_t stage);
 
-/* As stage_map_thaw, in any thread. Does nothing if the memory of that number has been replaced. */
-void stages_thaw(struct stages *stages, uint64_t number, uint32_t stage);
+/*
+ * Replaces the note of a stage in any thread, and returns the checksum that it had. NULL thaws the stage. Does nothing if
+ * the memory of that number has been replaced, or is not shared.
+ */
+uint64_t stages_note(struct stages *stages, uint64_t number, uint32_t stage, const struct frozen_note *note);
 
 void stages_init(struct stages *stages);
 void stages_finish(struct stages *stages);

@@ -168,6 +168,17 @@ def test_a_single_element_written_through_data_is_found_in_time(client, name):
         assert torch.equal(ema.ema["second"].weight, model["second"].weight)
 
 
+def test_a_single_element_written_after_a_fence_is_found_at_once(client, name):
+    model = make_model(rows=9000)
+    with emad.torch.ModelEMA(model, schedule="constant:decay=0", client=client, name=name) as ema:
+        for _ in range(4):
+            ema.update(model)
+        ema.fence()
+        model["second"].weight.data[-1, -1] += 1
+        ema.update(model)
+        assert torch.equal(ema.ema["second"].weight, model["second"].weight)
+
+
 def test_frozen_weights_stay_exact_in_every_version_and_through_a_restart(own_daemon):
     model = make_model()
     with emad.Client(own_daemon.url, None) as client, emad.torch.ModelEMA(model, 0.999, tau=1, client=client) as ema:

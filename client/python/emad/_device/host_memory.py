@@ -84,7 +84,7 @@ class HostCopy:
         self.memory = mapping.memory(stage) if pinned is None else pinned
         """The destination of the GPU's copy: the staging buffer itself, or an intermediate pinned buffer."""
         self._mapping = mapping
-        self._is_pinned = pinned is not None
+        self.is_pinned = pinned is not None
 
     @property
     def stages(self) -> CStages:
@@ -92,7 +92,7 @@ class HostCopy:
 
     def finish(self) -> None:
         """Copies the intermediate pinned buffer, if any, to the staging buffer. Call it after the GPU's copy ends."""
-        if self._is_pinned:
+        if self.is_pinned:
             self._mapping.memory(self.stage).copy_(self.memory)
 
 

@@ -54,6 +54,12 @@ class Stages:
             self.library.emad_stage_take(self._open_handle(), byref(mapped), milliseconds(timeout), byref(stage))
         )
 
+    def freeze(self, step: int, mapped: CStages, stage: int, versions: Any) -> bool:
+        """Marks the frozen tensors in a staging buffer that was taken, and returns whether it has them already."""
+        code = int(self.library.emad_stage_freeze(self._open_handle(), step, byref(mapped), stage, versions))
+        _library.check(min(code, 0))
+        return code == 1
+
     def give_back(self, mapped: CStages, stage: int) -> None:
         """Releases a staging buffer without pushing it."""
         _library.check(self.library.emad_stage_return(self._open_handle(), byref(mapped), stage))

@@ -28,9 +28,9 @@ class Flags:
 
     def __init__(self, model: torch.nn.Module, swap: Swap) -> None:
         """Call it once the swap has put its values into the model."""
-        entries = ((vars(layer), key, value) for layer in layers_in(model) for key, value in vars(layer).items())
-        self._flags = [one for one in entries if type(one[2]) is bool and one[1] not in _OF_PYTORCH]
-        plain = (one for one in parameters_in(model) if self._flags and type(one) is torch.nn.Parameter)
+        entries = ((table, key) for table in map(vars, layers_in(model)) for key in table.keys() - _OF_PYTORCH)
+        self._flags = [(table, key, table[key]) for table, key in entries if type(table[key]) is bool]
+        plain = (one for one in parameters_in(model) if type(one) is torch.nn.Parameter) if self._flags else ()
         swapped: list[torch.Tensor] = [one for one in plain if swap.raw_of(one) is not None]
         self._watch = Watch(lambda: swapped)
         self._watch.reset(values=all(one.is_cpu for one in swapped))

@@ -288,6 +288,12 @@ static bool is_behind(const struct blender *blender, uint32_t next)
 	return true;
 }
 
+/* Whether a merge compares the inputs' values of this tensor, which then needs a run of its own. */
+static bool is_lora_a(const struct blender *blender, uint32_t tensor)
+{
+	return blender->blend->is_merge && mean_is_lora_a(entry_of(blender, tensor)->name);
+}
+
 static struct run run_from(const struct blender *blender, uint32_t first)
 {
 	const struct file_layout_tensor *tensors = blender->layout->tensors;
@@ -302,7 +308,8 @@ static struct run run_from(const struct blender *blender, uint32_t first)
 		run.elements += entry_of(blender, i)->bytes / dtype_bytes(run.from);
 		i++;
 	} while (i < blender->layout->tensor_count && tensors[i].dtype == run.to &&
-	         blender->rules[tensors[i].index] == run.rule && is_behind(blender, i));
+	         blender->rules[tensors[i].index] == run.rule && is_behind(blender, i) &&
+	         !is_lora_a(blender, first) && !is_lora_a(blender, i));
 	run.end = i;
 	return run;
 }
@@ -375,6 +382,7 @@ static int run_write(struct blender *blender, const struct output_file *target, 
 	struct mean mean = {
 		.rule = run->rule, .terms = blender->terms, .term_count = blend->input_count, .newest = blend->newest,
 		.dtype = run->to, .read = chunk_read, .name = chunk_name, .context = &chunk, .sums = blender->sums,
+		.is_lora_a = is_lora_a(blender, run->first),
 	};
 
 	for (uint32_t i = 0; i < blend->input_count; i++)

@@ -11,6 +11,10 @@
 #include <math.h>
 #include <string.h>
 
+/* Factors from different seeds have a cosine near 0, and those of one seed 0.8 or more. Few elements tell nothing. */
+static const double COSINE_MIN = 0.25;
+enum { COSINE_ELEMENTS_MIN = 16 };
+
 static double value_at(enum dtype dtype, const void *values, size_t element)
 {
 	double value;
@@ -133,12 +137,66 @@ static int nonfinite_check(const struct mean *mean, size_t added_count, struct r
 	return 0;
 }
 
+bool mean_is_lora_a(const char *name)
+{
+	/* As PEFT and loralib, kohya's scripts, and diffusers call it. */
+	return strstr(name, "lora_A") || strstr(name, "lora_down.") || strstr(name, "lora.down.");
+}
+
+/* Returns the cosine between a term and the values in the scratch space. It is NaN if either is all zeros. */
+static double cosine_of(const struct mean *mean, size_t term, const void *values)
+{
+	double wide[MEAN_BLOCK_ELEMENTS], mixed = 0, own = 0, other = 0;
+
+	for (size_t begin = 0; begin < mean->element_count; begin += MEAN_BLOCK_ELEMENTS) {
+		const size_t count = block_widen(mean, term, values, begin, wide);
+
+		for (size_t i = 0; i < count; i++) {
+			mixed += wide[i] * mean->sums[begin + i];
+			own += wide[i] * wide[i];
+			other += mean->sums[begin + i] * mean->sums[begin + i];
+		}
+	}
+	return mixed / sqrt(own * other);
+}
+
+static int factors_check(const struct mean *mean, struct reason *reason)
+{
+	const char *first = NULL;
+
+	for (size_t term = 0; term < mean->term_count; term++) {
+		const struct mean_term *own = &mean->terms[term];
+		const void *values;
+		int code;
+
+		if (own->weight == 0)
+			continue;
+		code = mean->read(mean->context, term, &values);
+		if (code)
+			return code;
+		if (!first) {
+			convert_elements(own->dtype, values, DTYPE_F64, mean->sums, mean->element_count);
+			first = own->path;
+		} else if (cosine_of(mean, term, values) < COSINE_MIN) {
+			return reason_set(
+				reason, STATUS_EMANIFEST,
+				"the LoRA adapters in %s and %s have unrelated matrices lora_A, as from different "
+				"seeds, so the mean of their factors is not the mean of their models: merge them "
+				"with PEFT's add_weighted_adapter()",
+				input_file_name(first), input_file_name(own->path));
+		}
+	}
+	return 0;
+}
+
 static int mean_average(const struct mean *mean, void *result, struct reason *reason)
 {
 	uint64_t overflow_count;
 	size_t added_count, element = 0;
-	int code = terms_add(mean, &added_count);
+	int code = mean->is_lora_a && mean->element_count >= COSINE_ELEMENTS_MIN ? factors_check(mean, reason) : 0;
 
+	if (!code)
+		code = terms_add(mean, &added_count);
 	if (code)
 		return code;
 	overflow_count = convert_elements(DTYPE_F64, mean->sums, mean->dtype, result, mean->element_count);

@@ -3,6 +3,7 @@
  */
 #pragma once
 
+#include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 
@@ -26,6 +27,7 @@ struct mean {
 	size_t newest; /* the index of the term that is copied */
 	size_t element_count;
 	enum dtype dtype; /* of the result */
+	bool is_lora_a;   /* the piece is of one tensor for which mean_is_lora_a is true */
 	emad_merge_reader *read;
 	/* Names the tensor that has an element, for errors. A piece may span several small tensors. */
 	const char *(*name)(void *context, size_t element);
@@ -34,8 +36,14 @@ struct mean {
 };
 
 /*
+ * Whether a tensor is the factor A of a LoRA adapter, which changes its model by B * A. The means of several adapters'
+ * factors give about the mean of these changes only if A has started from the same values.
+ */
+bool mean_is_lora_a(const char *name);
+
+/*
  * Floating-point values are added in float64, and rounded once. STATUS_ECORRUPT: a NaN or infinity that the terms do
- * not share. STATUS_ELIMIT: a mean that the dtype cannot hold. STATUS_EMANIFEST: quantized values differ. Or what
- * `read` returned.
+ * not share. STATUS_ELIMIT: a mean that the dtype cannot hold. STATUS_EMANIFEST: quantized values differ, or LoRA
+ * factors are unrelated. Or what `read` returned.
  */
 int mean_compute(const struct mean *mean, void *result, struct reason *reason);

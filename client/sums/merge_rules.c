@@ -216,6 +216,7 @@ static int piece_compute(struct emad_merge_piece *piece, void *result, struct re
 		.newest = piece->term_count - 1,
 		.element_count = piece->result_bytes / dtype_bytes(lanes_of(piece->dtype)),
 		.dtype = lanes_of(piece->dtype),
+		.is_lora_a = mean_is_lora_a(piece->name),
 		.read = piece_read,
 		.name = piece_name,
 		.context = piece,

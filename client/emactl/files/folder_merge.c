@@ -6,7 +6,6 @@
 
 #include "client/connection/error.h"
 #include "client/emactl/files/further_weights.h"
-#include "client/emactl/files/lora_check.h"
 #include "client/emactl/files/new_folder.h"
 #include "client/emactl/files/weights_folder.h"
 #include "client/sums/merge.h"
@@ -327,8 +326,6 @@ int folder_merge(const char *const *paths, size_t path_count, const char *output
 
 	if (!code)
 		code = merge_check_parts(&parts, options->shape, files_hash, &reason);
-	if (!code)
-		code = lora_check(paths, path_count, &reason);
 	if (!code)
 		code = merge_parts(&parts, (struct merge_output){output, folder_write}, options, ret_sum, &reason);
 	parts_finish(&parts);

@@ -184,7 +184,7 @@ static int file_merge(const struct place *place, struct reason *reason)
 			"safetensors or with torch.save, or move it away",
 			input_file_name(newest));
 	code = emad_merge((const char *const *)place->paths, place->count, output, &options, NULL);
-	return code ? reason_set(reason, code, "%s", emad_error_reason()) : 0;
+	return code ? reason_set(reason, code, "%s", emad_error()) : 0;
 }
 
 /* ---- directories ---------------------------------------------------------------------------------------------- */

@@ -151,6 +151,8 @@ def test_lora_adapters_must_share_their_seed_and_scale(run, tmp_path, inner, see
     done = run("merge", *folders, "-o", tmp_path / "merged")
     assert done.returncode == status and ("add_weighted_adapter" in done.stderr) == bool(status)
     assert (tmp_path / "merged").exists() == (status == 0)
+    files = [folder / inner / "adapter_model.safetensors" for folder in folders]
+    assert run("merge", *files, "-o", tmp_path / "merged.safetensors").returncode == status
 
 
 @pytest.mark.parametrize(("mark", "parts"), [("modules.json", ["", "2_Dense"]), ("model_index.json", ["unet", "vae"])])

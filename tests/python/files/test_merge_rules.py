@@ -89,6 +89,18 @@ QUANTIZED = [
 ]
 
 
+@pytest.mark.parametrize("name", ["q.lora_A.default.weight", "q.lora_A", "lora_unet_q.lora_down.weight"])
+def test_lora_factors_pass_only_if_they_have_one_start(name):
+    def state(start, training):
+        first, learned = (torch.randn(4, 64, generator=torch.Generator().manual_seed(one)) for one in (start, training))
+        return {"a.shared": torch.ones(4096), name: first + learned / 2, "q.lora_B.weight": learned.t()}
+
+    related = [state(0, 10), state(0, 11)]
+    assert torch.equal(merged_by_both(related)[name], (related[0][name] + related[1][name]) / 2)
+    assert merged_by_both([*related, state(1, 12)]) is emad.ManifestError
+    assert name in merged_by_both([state(1, 12), *related], weights=[0, 1, 1])
+
+
 @pytest.mark.parametrize(("name", "dtype", "shape", "scale"), QUANTIZED)
 def test_quantized_weights_pass_only_if_they_are_frozen(name, dtype, shape, scale):
     states = [{name: filled(code, dtype, shape), scale: filled(0.5, shape=(4,))} for code in (2, 2, 8)]

@@ -52,8 +52,9 @@ int checkpoint_await_metadata(struct call *call, struct model *model, bool is_in
 void checkpoint_in_background(struct call *call, struct model *model, bool is_interim);
 
 /*
- * Called when a scored version has been written in the background. The daemons of a sharded model are at different
- * steps by then, so each begins its checkpoint with that version, and they have a step in common.
+ * Called when a scored version has been written in the background, before an update can take its slot. The daemons of a
+ * sharded model are at different steps by then, so each begins its checkpoint with that version, and they have a step in
+ * common.
  */
 void checkpoint_write_scored(struct service *service, const struct instant *now, struct model *model, uint32_t slot);
 

@@ -2,7 +2,11 @@
  * Whether a model needs a checkpoint, of what, and when. checkpoint_decide alone says so, and checkpoint.c carries it
  * out. Pure.
  *
- * A checkpoint that only stores a score which is not a best one is an interim one. It postpones no other and displaces
+ * Scores are stored in the newest checkpoint's manifest, also those of later steps. A best score needs a checkpoint that
+ * is at least as new, so that a resume from before it archives its version instead of taking it for lost. That checkpoint
+ * shares the files of the version.
+ *
+ * Where the newest checkpoint cannot take a worse score, an interim one is written. It postpones no other and displaces
  * none, and the next one replaces it. Otherwise evaluations of a run that has diverged would soon push out the
  * checkpoints to roll back to. On a tight disk it does replace the one before, unless somebody has asked for that.
  */
@@ -31,6 +35,10 @@ struct checkpoint_input {
 	enum layout_change change;
 	bool has_same_files; /* the newest checkpoint is known to have a file for each profile of that version */
 
+	/* These two are set only while somebody waits for scores. */
+	bool takes_scores;       /* the newest checkpoint is of this run and its profiles, and no best score is later */
+	uint64_t scored_version; /* of the last best score, if it is in memory and has files to share; else 0 */
+
 	bool is_sharded;         /* other daemons average the other shards of the model */
 	uint64_t former_version; /* then: of the step before the newest, if it is in memory; 0: it is not */
 	bool is_former_old;      /* that version has another layout, and the next update needs its slot */
@@ -46,6 +54,8 @@ struct checkpoint_input {
 enum checkpoint_content {
 	CHECKPOINT_NOTHING,  /* the disk has all that may be written */
 	CHECKPOINT_MANIFEST, /* only the metadata has changed: the manifest is replaced, and the averages stay */
+	CHECKPOINT_SCORES,   /* the newest checkpoint stays behind, and gets the scores */
+	CHECKPOINT_SCORED,   /* scored_version, which need not be the newest */
 	CHECKPOINT_NEWEST,
 	CHECKPOINT_FORMER, /* the version before the newest, which then follows */
 };

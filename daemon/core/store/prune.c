@@ -100,8 +100,16 @@ int prune_measure(const struct service *service, const struct run_list *runs, st
 	for (size_t r = 0; r < runs->count; r++) {
 		const struct stored_directory *run = runs->items[r].directory;
 
-		for (size_t c = 0; c < run->checkpoint_count && is_prunable(service, prune, &runs->items[r]); c++)
-			prune->bytes += is_spare_checkpoint(run, &run->checkpoints[c]) ? run->checkpoints[c].bytes : 0;
+		for (size_t c = 0; c < run->checkpoint_count; c++) {
+			const struct stored_checkpoint *at = &run->checkpoints[c];
+			const bool goes = is_spare_checkpoint(run, at) && is_prunable(service, prune, &runs->items[r]);
+			const size_t twin = inventory_twin(inventory, run, at);
+
+			prune->bytes += goes ? at->bytes : 0;
+			/* Shared files are freed once, and only with their last name. */
+			if (twin != SIZE_MAX && (goes || is_spare[twin]) && prune->bytes >= at->linked_bytes)
+				prune->bytes -= at->linked_bytes;
+		}
 	}
 	free(is_spare);
 	return 0;

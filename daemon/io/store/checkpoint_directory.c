@@ -141,19 +141,27 @@ static int manifest_load(const struct files_place *place, int directory, const s
 	return code;
 }
 
-int files_run_id_read(const struct files_place *place, int directory, const struct generation_name *checkpoint,
-                       uint64_t *ret_average_id, struct reason *reason)
+int files_summary_read(const struct files_place *place, int directory, const struct generation_name *checkpoint,
+		       struct generation_summary *ret_summary, struct reason *reason)
 {
-	struct generation_summary summary = { .average_id = 0 };
 	char *text = NULL;
 	size_t bytes = 0;
 	int code = manifest_load(place, directory, checkpoint, &text, &bytes, reason);
 
 	if (!code)
-		code = generation_parse(text, bytes, &summary, NULL, reason);
+		code = generation_parse(text, bytes, ret_summary, NULL, reason);
+	free(text);
+	return code;
+}
+
+int files_run_id_read(const struct files_place *place, int directory, const struct generation_name *checkpoint,
+                       uint64_t *ret_average_id, struct reason *reason)
+{
+	struct generation_summary summary = { .average_id = 0 };
+	const int code = files_summary_read(place, directory, checkpoint, &summary, reason);
+
 	if (!code)
 		*ret_average_id = average_id_of(summary.average_id, summary.model);
-	free(text);
 	return code;
 }
 
@@ -265,28 +273,37 @@ static int manifest_rewrite(const struct files_place *place, int directory, cons
 	return code;
 }
 
+int files_checkpoint_scores_set(const struct files_place *place, int directory, const struct generation_name *name,
+				struct scores *scores, struct reason *reason)
+{
+	struct generation *manifest = calloc(1, sizeof *manifest);
+	int code = manifest ? files_checkpoint_decode(place, directory, name, manifest, reason) : -ENOMEM;
+
+	if (!code && !scores_equal(manifest->facts.scores, scores)) {
+		scores_destroy(manifest->facts.scores);
+		manifest->facts.scores = scores;
+		code = manifest_rewrite(place, directory, name, manifest, reason);
+		manifest->facts.scores = NULL;
+	}
+	if (manifest)
+		generation_finish(manifest);
+	free(manifest);
+	return code;
+}
+
 int files_checkpoint_rescore(const struct files_place *place, int directory, const struct generation_name *name,
 			     const struct generation_name *later, struct reason *reason)
 {
-	struct generation *own = calloc(1, sizeof *own), *other = calloc(1, sizeof *other);
+	struct generation *other = calloc(1, sizeof *other);
 	struct kept_version dropped;
-	int code = own && other ? files_checkpoint_decode(place, directory, later, other, reason) : -ENOMEM;
+	int code = other ? files_checkpoint_decode(place, directory, later, other, reason) : -ENOMEM;
 
-	if (!code)
-		code = files_checkpoint_decode(place, directory, name, own, reason);
 	while (!code && scores_drop_behind(other->facts.scores, name->step, &dropped))
 		;
-	if (!code && !scores_are_empty(other->facts.scores) && !scores_equal(own->facts.scores, other->facts.scores)) {
-		scores_destroy(own->facts.scores);
-		own->facts.scores = other->facts.scores;
-		other->facts.scores = NULL;
-		code = manifest_rewrite(place, directory, name, own, reason);
-	}
-	if (own)
-		generation_finish(own);
+	if (!code && !scores_are_empty(other->facts.scores))
+		code = files_checkpoint_scores_set(place, directory, name, other->facts.scores, reason);
 	if (other)
 		generation_finish(other);
-	free(own);
 	free(other);
 	return code;
 }

@@ -34,6 +34,7 @@ enum files_entry {
 enum files_entry files_entry_of(const char *name);
 
 struct generation;
+struct scores;
 
 struct files_names {
 	struct generation_name *items; /* owned; oldest first */
@@ -64,6 +65,10 @@ bool files_is_marked(const struct files_place *place, int parent, const char *na
 int files_checkpoint_mark(const struct files_place *place, int parent, const struct generation_name *checkpoint, bool marks,
                           struct reason *reason);
 
+/* What a checkpoint's manifest says of it as a whole. */
+int files_summary_read(const struct files_place *place, int directory, const struct generation_name *checkpoint,
+		       struct generation_summary *ret_summary, struct reason *reason);
+
 /* The average of one checkpoint, as its manifest says. */
 int files_run_id_read(const struct files_place *place, int directory, const struct generation_name *checkpoint,
                        uint64_t *ret_average_id, struct reason *reason);
@@ -78,6 +83,10 @@ int files_manifest_replace(const struct files_place *place, int directory, const
 /* Adds an id to a manifest that has none, in one step. */
 int files_checkpoint_identify(const struct files_place *place, int directory, const struct generation_name *name, uint64_t id,
                               struct reason *reason);
+
+/* Replaces the scores in a checkpoint's manifest, in one step. */
+int files_checkpoint_scores_set(const struct files_place *place, int directory, const struct generation_name *name,
+				struct scores *scores, struct reason *reason);
 
 /* Gives a checkpoint the scores that a later one has up to its step, in one step. */
 int files_checkpoint_rescore(const struct files_place *place, int directory, const struct generation_name *name,

@@ -33,18 +33,20 @@ struct measure {
 	const struct files_place *place;
 	int fd;
 	struct stored_directory *directory;
+	uint64_t linked_bytes;
 };
 
 static int file_measure(void *context, const char *name)
 {
-	const struct measure *measure = context;
-	uint64_t bytes, written_us;
+	struct measure *measure = context;
+	struct stat facts;
 
-	if (!files_file_look(measure->place, measure->fd, name, &bytes, &written_us))
+	if (!files_file_stat(measure->place, measure->fd, name, &facts))
 		return 0;
-	measure->directory->bytes += bytes;
-	if (written_us > measure->directory->written_us)
-		measure->directory->written_us = written_us;
+	measure->directory->bytes += (uint64_t)facts.st_size;
+	measure->linked_bytes += facts.st_nlink > 1 ? (uint64_t)facts.st_size : 0;
+	if (files_written_us(&facts) > measure->directory->written_us)
+		measure->directory->written_us = files_written_us(&facts);
 	return 0;
 }
 
@@ -72,6 +74,7 @@ static int checkpoint_measure(void *context, const char *name)
 	(void)files_directory_list(inner.place, inner.fd, name, file_measure, &inner, &ignored);
 	inner.place->calls->close(inner.fd);
 	found.bytes = outer->directory->bytes - before;
+	found.linked_bytes = inner.linked_bytes;
 	found.is_marked = found.bytes > 0 && files_is_marked(outer->place, outer->fd, name);
 	outer->directory->marked_bytes += found.is_marked ? found.bytes : 0;
 	if (generation_name_parse(name, &found.name))

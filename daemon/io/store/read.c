@@ -181,20 +181,26 @@ int files_profile_read(const struct files_place *place, int directory, const cha
 	return code;
 }
 
-bool files_file_look(const struct files_place *place, int directory, const char *name, uint64_t *ret_bytes,
-                     uint64_t *ret_wall_us)
+bool files_file_stat(const struct files_place *place, int directory, const char *name, struct stat *ret_facts)
 {
-	int fd = place->calls->openat(directory, name, O_RDONLY | O_NOFOLLOW | O_NONBLOCK | O_CLOEXEC, 0);
-	struct stat facts;
+	const int fd = place->calls->openat(directory, name, O_RDONLY | O_NOFOLLOW | O_NONBLOCK | O_CLOEXEC, 0);
 	bool found;
 
 	if (fd < 0)
 		return false;
-	found = place->calls->fstat(fd, &facts) == 0 && S_ISREG(facts.st_mode);
+	found = place->calls->fstat(fd, ret_facts) == 0 && S_ISREG(ret_facts->st_mode);
 	place->calls->close(fd);
-	if (found) {
-		*ret_bytes = (uint64_t)facts.st_size;
-		*ret_wall_us = (uint64_t)facts.st_mtim.tv_sec * 1000000 + (uint64_t)facts.st_mtim.tv_nsec / 1000;
-	}
 	return found;
+}
+
+bool files_file_look(const struct files_place *place, int directory, const char *name, uint64_t *ret_bytes,
+                     uint64_t *ret_wall_us)
+{
+	struct stat facts;
+
+	if (!files_file_stat(place, directory, name, &facts))
+		return false;
+	*ret_bytes = (uint64_t)facts.st_size;
+	*ret_wall_us = files_written_us(&facts);
+	return true;
 }

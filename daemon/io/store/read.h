@@ -35,6 +35,15 @@ int files_header_read(const struct files_place *place, int directory, const char
 int files_profile_read(const struct files_place *place, int directory, const char *name,
 		       char ret_profile[PROFILE_NAME_BYTES_MAX + 1], struct reason *reason);
 
+/* False where there is no such regular file. */
+bool files_file_stat(const struct files_place *place, int directory, const char *name, struct stat *ret_facts);
+
+/* When a file was written, in microseconds since 1970. */
+static inline uint64_t files_written_us(const struct stat *facts)
+{
+	return (uint64_t)facts->st_mtim.tv_sec * 1000000 + (uint64_t)facts->st_mtim.tv_nsec / 1000;
+}
+
 /* The size of a file, and when it was written, in microseconds since 1970; false where it is none. */
 bool files_file_look(const struct files_place *place, int directory, const char *name, uint64_t *ret_bytes,
 		     uint64_t *ret_wall_us);

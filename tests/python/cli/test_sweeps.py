@@ -69,6 +69,10 @@ class Sweep:
         paths = (path for kind in ("checkpoints", "snapshots") for path in top.glob(f"{kind}/**/*") if path.is_file())
         return {str(path.relative_to(top)): path.stat().st_size for path in paths}
 
+    def stored_bytes(self) -> int:
+        """Counts a file with several hard links once."""
+        return sum({(self.state / path).stat().st_ino: size for path, size in self.files().items()}.values())
+
 
 def results(client: emad.Client, name: str, run: str | None = None) -> list[float]:
     """The last version, and those with the best loss and with both extremes of a metric without a direction."""
@@ -113,14 +117,14 @@ def test_prune_leaves_the_results_and_says_what_it_frees(sweep: Sweep, place: st
     sweep.client.keep_checkpoint("s/b", 5)
     if place == "disk":
         sweep.restart()
-    before, scores = sweep.files(), sweep.client.scores("s/a")
+    before, stored, scores = sweep.files(), sweep.stored_bytes(), sweep.client.scores("s/a")
     assert sweep.run("prune", "s/a", "mistyped").returncode == 66
     planned = sweep.rows("prune", "s/[ab]", "--dry-run")
     assert sweep.files() == before
     freed = sweep.rows("prune", "s/[ab]")
     after = sweep.files()
     assert [row["freed_disk_bytes"] for row in freed] == [row["freed_disk_bytes"] for row in planned]
-    assert sum(row["freed_disk_bytes"] for row in freed) == sum(before.values()) - sum(after.values())
+    assert sum(row["freed_disk_bytes"] for row in freed) == stored - sweep.stored_bytes()
     assert {path for path in before if "s%c" in path or path.startswith("snapshots")} <= set(after)
     steps = sorted(int(Path(path).parent.name[:20]) for path in after if "s%b" in path and "ema." in path)
     assert steps == [1, 2, 5, 6]

@@ -65,19 +65,19 @@ def test_worse_scores_are_on_disk_and_displace_no_checkpoint(process, client):
         for step, value in enumerate([1, 9, 5, 4, 3], 1):
             trainer.push(step, weights(step), wait=True)
             score(client, value)
-        assert checkpoints_of(client) == [1, 2, 5]
+        assert checkpoints_of(client) == [1, 2]
         cut_power(process)
         assert scores_of(client) == {1: 1, 2: 9, 3: 5, 4: 4, 5: 3}
 
 
-def test_a_checkpoint_for_a_score_counts_once_somebody_asks_for_it(client):
+def test_a_step_with_a_worse_score_gets_a_checkpoint_on_request(client):
     with client.trainer("m", weights(0), profiles=RAW) as trainer:
         for step, value in enumerate([9, 5, 4], 1):
             trainer.push(step, weights(step), wait=True)
             score(client, value)
             if step == 2:
                 client.checkpoint("m")
-        assert checkpoints_of(client) == [1, 2, 3]
+        assert checkpoints_of(client) == [1, 2]
 
 
 def test_the_log_says_what_was_thinned_and_why(process, client):

@@ -301,6 +301,7 @@ def test_what_is_only_on_disk_is_read_without_being_loaded(tmp_path, run):
             if step == 1:
                 process.step()
         scores = process.client.scores("net")
+        process.client.checkpoint("net")
     process.start()
     try:
         with emad.Client(process.url, timeout=None) as client:

@@ -141,8 +141,8 @@ def test_a_write_without_room_takes_the_place_of_spare_versions(disk, said, writ
             disk.process.start(disk.state)
     best = 9 if write == "scored" else 6
     disk.settle()
-    # The first write needs the room of two spares, and a checkpoint that follows another kind of write needs a third.
-    assert disk.versions() == {"scored": [2, 5, 6, 9], "snapshot": [2, 5, 6]}.get(write, [2, 4, 5, 6])
+    # The first write needs the room of two spares, and a checkpoint that follows a snapshot needs a third.
+    assert disk.versions() == {"scored": [2, 4, 5, 6, 9], "snapshot": [2, 5, 6]}.get(write, [2, 4, 5, 6])
     assert disk.free() >= 4 and 6 in disk.checkpoints()
     assert (disk.best(), disk.best("recall"), disk.checkpoint()["step"]) == (best, 2, max(best, 8))
     assert sorted(disk.state.glob("checkpoints/other*/**/*")) == others
@@ -201,14 +201,15 @@ def test_the_script_is_warned_once_and_writing_resumes(disk, said):
     assert not said("work again")
 
 
-def test_a_score_that_is_no_best_is_not_called_one(disk, said):
+def test_a_score_that_is_no_best_needs_no_room(disk, said):
     disk.start()
     with disk.trainer() as trainer:
         disk.score(trainer, 1, accuracy=1)
         disk.leave(0.5)
         disk.score(trainer, 2, accuracy=0)
-    (text,) = said("was not written")
-    assert "best" not in text.replace(str(disk.state), "")
+        with emad.Client(f"dir://{disk.state}") as stored:
+            assert len(stored.scores(NAME)["accuracy"]["scores"]) == 2 and not said("disk space")
+        disk.leave(1.5)
 
 
 def test_a_refusal_after_the_last_push_is_told_at_the_end(disk, said):

@@ -204,4 +204,4 @@ def test_a_refusal_for_lack_of_memory_is_logged_and_names_a_way_out(host, holder
         with host.client(BOB) as other, pytest.raises(emad.OutOfMemoryError) as refusal:
             other.trainer("second", weights(0, count))
         assert ("EMAD_SOCKET=node://0" in str(refusal.value)) == is_told
-        assert re.search(rf"second: .*uid {BOB}.*memory-max", host.daemon.log())
+        host.daemon.said(rf"second: .*uid {BOB}.*memory-max")

@@ -130,26 +130,38 @@ char *stored_checkpoint_file(const struct stored_checkpoint *checkpoint, uint32_
 	return asprintf(&path, "%s/%s", checkpoint->path, name) < 0 ? NULL : path;
 }
 
-static int manifest_read(struct stored_checkpoint *checkpoint, const char *path, struct reason *reason)
+int stored_manifest_text_read(const char *path, char **ret_text, uint64_t *ret_bytes, struct reason *reason)
 {
-	struct reason inner = {"the checkpoint is damaged: its manifest.json is too large"};
 	struct input_file file;
-	char *text = NULL;
 	int code = input_file_open(path, true, &file, reason);
 
+	*ret_text = NULL;
+	*ret_bytes = 0;
 	if (code)
 		return code;
-	if (file.file_bytes > GENERATION_TEXT_BYTES_MAX)
-		code = STATUS_ECORRUPT;
-	else
-		text = malloc(file.file_bytes + 1);
-	if (code == 0)
-		code = text ? input_file_read(&file, 0, text, file.file_bytes, &inner) : -ENOMEM;
-	if (code == 0)
-		code = stored_manifest_parse(text, file.file_bytes, &checkpoint->manifest, &inner);
-	free(text);
+	if (file.file_bytes > GENERATION_TEXT_BYTES_MAX) {
+		code = reason_set(reason, STATUS_ECORRUPT, "%s is damaged: it is too large", input_file_name(path));
+	} else {
+		*ret_text = malloc(file.file_bytes + 1);
+		*ret_bytes = file.file_bytes;
+		code = *ret_text ? input_file_read(&file, 0, *ret_text, file.file_bytes, reason) : -ENOMEM;
+	}
 	input_file_close(&file);
-	if (code == 0 || code == -ENOMEM)
+	return code;
+}
+
+static int manifest_read(struct stored_checkpoint *checkpoint, const char *path, struct reason *reason)
+{
+	struct reason inner = {""};
+	uint64_t bytes;
+	char *text;
+	int code = stored_manifest_text_read(path, &text, &bytes, reason);
+	const bool is_read = code == 0;
+
+	if (is_read)
+		code = stored_manifest_parse(text, bytes, &checkpoint->manifest, &inner);
+	free(text);
+	if (!is_read || code == 0 || code == -ENOMEM)
 		return code;
 	return reason_set(reason, code, "%s: %s", input_file_name(checkpoint->path), inner.text);
 }

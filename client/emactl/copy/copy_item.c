@@ -21,7 +21,8 @@ struct file_copy {
 	const struct copy_item *item;
 	const char *model;
 	char path[PATH_MAX];
-	int from, to;
+	struct input_file *from;
+	int to;
 	uint64_t bytes, header_bytes;
 	uint8_t *header;   /* owned; a chunk lies behind it */
 	uint64_t checksum; /* that the source must have; then that of the copy */
@@ -40,17 +41,6 @@ static int damaged(const struct file_copy *copy, struct reason *reason)
 	return reason_set(reason, STATUS_ECORRUPT, "%s is damaged, so the run was not copied", copy->item->path);
 }
 
-static int bytes_read(const struct file_copy *copy, uint8_t *bytes, size_t count, uint64_t offset,
-		      struct reason *reason)
-{
-	const ssize_t done = pread(copy->from, bytes, count, (off_t)offset);
-	const int code = -errno;
-
-	if (done < 0)
-		return reason_set(reason, code, "cannot read %s: %s", copy->item->path, status_text(code));
-	return (size_t)done == count ? 0 : damaged(copy, reason);
-}
-
 static int bytes_write(int fd, const void *bytes, size_t count, uint64_t offset)
 {
 	for (size_t at = 0; at < count;) {
@@ -66,7 +56,7 @@ static int bytes_write(int fd, const void *bytes, size_t count, uint64_t offset)
 static int header_read(struct file_copy *copy, struct reason *reason)
 {
 	uint8_t size[SAFETENSORS_SIZE_BYTES];
-	const int code = bytes_read(copy, size, sizeof(size), 0, reason);
+	const int code = input_file_read(copy->from, 0, size, sizeof(size), reason);
 
 	if (code)
 		return code;
@@ -75,7 +65,7 @@ static int header_read(struct file_copy *copy, struct reason *reason)
 	    copy->header_bytes > SAFETENSORS_HEADER_BYTES_MAX)
 		return damaged(copy, reason);
 	copy->header = malloc(copy->header_bytes + CHUNK_BYTES);
-	return copy->header ? bytes_read(copy, copy->header, copy->header_bytes, 0, reason) : -ENOMEM;
+	return copy->header ? input_file_read(copy->from, 0, copy->header, copy->header_bytes, reason) : -ENOMEM;
 }
 
 static int tensors_copy(struct file_copy *copy, struct copy_meter *meter, struct reason *reason)
@@ -84,7 +74,7 @@ static int tensors_copy(struct file_copy *copy, struct copy_meter *meter, struct
 
 	for (uint64_t at = copy->header_bytes; at < copy->bytes; at += CHUNK_BYTES) {
 		const size_t count = copy->bytes - at < CHUNK_BYTES ? copy->bytes - at : CHUNK_BYTES;
-		const int code = *meter->signal ? -EINTR : bytes_read(copy, chunk, count, at, reason);
+		const int code = *meter->signal ? -EINTR : input_file_read(copy->from, at, chunk, count, reason);
 
 		if (code)
 			return code;
@@ -201,8 +191,8 @@ int copy_item_write(struct copy_item *item, const char *directory, const char *m
 		struct file_copy copy = {
 			.item = item,
 			.model = model,
-			.from = item->fds[f],
-			.bytes = item->summary.files[f].bytes,
+			.from = &item->files[f],
+			.bytes = item->files[f].file_bytes,
 			.checksum = item->summary.files[f].checksum,
 		};
 		int code;

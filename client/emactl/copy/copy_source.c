@@ -8,22 +8,13 @@
 #include "proto/util/array.h"
 
 #include <errno.h>
-#include <fcntl.h>
 #include <libgen.h>
 #include <limits.h>
 #include <stdlib.h>
 #include <string.h>
-#include <sys/stat.h>
 #include <unistd.h>
 
 enum { ATTEMPT_COUNT_MAX = 20 };
-
-static int unreadable(const char *path, struct reason *reason)
-{
-	const int code = -errno;
-
-	return reason_set(reason, code, "cannot read %s: %s", path, status_text(code));
-}
 
 static struct copy_item *item_add(struct copy_source *source, const char *path)
 {
@@ -35,30 +26,27 @@ static struct copy_item *item_add(struct copy_source *source, const char *path)
 	if (!copy)
 		return NULL;
 	items[source->count] = (struct copy_item){.path = copy};
-	memset(items[source->count].fds, -1, sizeof(items->fds));
 	return &items[source->count++];
 }
 
-/* The manifest is read anew and whole, because the daemon may replace it at any time. */
-static int manifest_read(struct copy_item *item, const char *path, struct reason *reason)
+static int file_add(struct copy_source *source, struct copy_item *item, const char *path, struct reason *reason)
 {
-	FILE *file = fopen(path, "re");
-	char *text = NULL;
-	size_t capacity = 0;
-	const ssize_t bytes = file ? getdelim(&text, &capacity, '\0', file) : -1;
-	const int code = bytes < 0 ? unreadable(path, reason)
-				   : generation_parse(text, (size_t)bytes, &item->summary, &item->manifest, reason);
+	struct input_file *file = &item->files[item->open_count];
+	const int code = input_file_open(path, true, file, reason);
 
-	free(text);
-	if (file)
-		(void)fclose(file);
-	return code;
+	if (code)
+		return code;
+	file->path = item->path;
+	item->open_count++;
+	source->bytes += file->file_bytes;
+	return 0;
 }
 
 static int checkpoint_add(struct copy_source *source, const char *directory, struct reason *reason)
 {
-	char path[PATH_MAX], name[GENERATION_FILE_NAME_BYTES];
+	char path[PATH_MAX], name[GENERATION_FILE_NAME_BYTES], *text;
 	struct copy_item *item;
+	uint64_t bytes;
 	int code;
 
 	for (uint64_t i = 0; i < source->count; i++)
@@ -70,14 +58,16 @@ static int checkpoint_add(struct copy_source *source, const char *directory, str
 	(void)snprintf(path, sizeof(path), "%s/keep", directory);
 	item->is_marked = access(path, F_OK) == 0;
 	(void)snprintf(path, sizeof(path), "%s/manifest.json", directory);
-	code = manifest_read(item, path, reason);
+	/* The manifest is read anew and whole, because the daemon may replace it at any time. */
+	code = stored_manifest_text_read(path, &text, &bytes, reason);
+	if (!code)
+		code = generation_parse(text, bytes, &item->summary, &item->manifest, reason);
+	free(text);
 	item->is_version = member_is_true(item->manifest, "scored");
 	for (uint32_t f = 0; !code && f < item->summary.file_count; f++) {
 		generation_file_name(item->summary.files[f].profile, name);
 		(void)snprintf(path, sizeof(path), "%s/%s", directory, name);
-		item->fds[f] = open(path, O_RDONLY | O_CLOEXEC);
-		code = item->fds[f] < 0 ? unreadable(path, reason) : 0;
-		source->bytes += item->summary.files[f].bytes;
+		code = file_add(source, item, path, reason);
 	}
 	return code;
 }
@@ -134,7 +124,6 @@ static int snapshots_add(struct copy_source *source, const struct stored_run *ru
 
 	for (const struct part *part = parts.items; !code && part < parts.items + parts.count; part++) {
 		struct copy_item *item;
-		struct stat file;
 
 		if (part->step > run->nodes->head->name.step || !part->profile)
 			continue;
@@ -146,11 +135,7 @@ static int snapshots_add(struct copy_source *source, const struct stored_run *ru
 		item->summary.file_count = 1;
 		(void)snprintf(item->summary.files[0].profile, sizeof(item->summary.files[0].profile), "%s",
 			       part->profile);
-		item->fds[0] = open(part->path, O_RDONLY | O_CLOEXEC);
-		if (item->fds[0] < 0 || fstat(item->fds[0], &file) != 0)
-			code = unreadable(part->path, reason);
-		else
-			source->bytes += item->summary.files[0].bytes = (uint64_t)file.st_size;
+		code = file_add(source, item, part->path, reason);
 	}
 	parts_finish(&parts);
 	return code;
@@ -207,9 +192,8 @@ int copy_source_open(struct copy_source *source, const char *directory, const ch
 void copy_source_close(struct copy_source *source)
 {
 	for (struct copy_item *item = source->items; item < source->items + source->count; item++) {
-		for (uint32_t f = 0; f < PROFILE_COUNT_MAX; f++)
-			if (item->fds[f] >= 0)
-				(void)close(item->fds[f]);
+		for (uint32_t f = 0; f < item->open_count; f++)
+			input_file_close(&item->files[f]);
 		json_decref(item->manifest);
 		free(item->path);
 	}

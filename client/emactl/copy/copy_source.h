@@ -4,6 +4,7 @@
  */
 #pragma once
 
+#include "client/files/input_file.h"
 #include "proto/format/generation.h"
 
 #include <jansson.h>
@@ -13,10 +14,11 @@ struct copy_item {
 	char *path;       /* owned; the checkpoint's directory, or the snapshot's file */
 	json_t *manifest; /* owned; NULL for a snapshot */
 	bool is_marked;
-	/* Of a snapshot it has only the one file's profile and size. */
+	/* Of a snapshot it has only the one file's profile. */
 	struct generation_summary summary;
-	bool is_version;            /* It is kept for its score, as MODEL@STEP. */
-	int fds[PROFILE_COUNT_MAX]; /* owned; of the summary's files */
+	bool is_version; /* It is kept for its score, as MODEL@STEP. */
+	struct input_file files[PROFILE_COUNT_MAX]; /* owned; the first open_count of the summary's files */
+	uint32_t open_count;
 };
 
 struct copy_source {

@@ -140,40 +140,21 @@ static int manifest_read(const char *directory, struct generation_summary *ret_s
                          struct reason *reason)
 {
 	char path[PATH_BYTES_MAX];
-	size_t bytes = 0;
 	struct stat facts;
-	char *text = NULL;
-	FILE *file;
-	int code = 0;
+	char *text;
+	int code;
 
 	*ret_bytes = 0;
 	if (!path_join(path, directory, "manifest.json"))
 		return reason_set(reason, -ENAMETOOLONG, "its path is too long");
 	if (lstat(path, &facts) != 0)
 		return reason_set(reason, errno == ENOENT ? STATUS_ECORRUPT : -errno, "manifest.json: %s", strerror(errno));
-	/* Opening a pipe would block. */
-	if (!S_ISREG(facts.st_mode) || (uint64_t)facts.st_size > GENERATION_TEXT_BYTES_MAX)
-		return reason_set(reason, STATUS_ECORRUPT,
-				  "the checkpoint is damaged: manifest.json is not a file, or has more than "
-				  "%" PRIu64 " bytes",
-		                  GENERATION_TEXT_BYTES_MAX);
-	file = fopen(path, "re");
-	if (!file)
-		code = reason_set(reason, -errno, "manifest.json cannot be read: %s", strerror(errno));
-	if (!code) {
-		text = malloc((size_t)facts.st_size + 1);
-		code = text ? 0 : reason_set(reason, -ENOMEM, "not enough memory for manifest.json");
-	}
+	if (!S_ISREG(facts.st_mode))
+		return reason_set(reason, STATUS_ECORRUPT, "the checkpoint is damaged: manifest.json is not a file");
+	code = stored_manifest_text_read(path, &text, ret_bytes, reason);
 	if (!code)
-		bytes = fread(text, 1, (size_t)facts.st_size, file);
-	if (!code && ferror(file))
-		code = reason_set(reason, -EIO, "manifest.json cannot be read");
-	if (!code)
-		code = generation_parse(text, bytes, ret_summary, NULL, reason);
-	*ret_bytes = bytes;
+		code = generation_parse(text, *ret_bytes, ret_summary, NULL, reason);
 	free(text);
-	if (file)
-		fclose(file);
 	return code;
 }
 

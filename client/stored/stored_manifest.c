@@ -81,6 +81,10 @@ static int members_read(const json_t *root, struct stored_manifest *manifest, st
 	manifest->refused = member_number(root, "refused", 0);
 	manifest->lost = member_number(root, "lost", 0);
 	manifest->missed_step = member_number(root, "missed_step", 0);
+	manifest->unproven_step = member_number(root, "unproven_step", 0);
+	manifest->origin = member_number(root, "origin", 0);
+	if (manifest->origin == 0)
+		manifest->origin = manifest->summary.average_id;
 	manifest->length = length_of(root, manifest->summary.name.step);
 	manifest->scores = json_incref(json_object_get(root, "scores"));
 	manifest->tensors = json_text(tensors);

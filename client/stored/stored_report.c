@@ -69,16 +69,35 @@ static json_t *dropped_rows(const struct stored_checkpoint *checkpoint)
 	return NULL;
 }
 
+/* A node's doubt about its earlier steps is settled by a node that had the run after them (stored_run_has_step). */
+static json_t *unproven_step(const struct stored_run *run)
+{
+	const struct stored_node *const end = run->nodes + run->node_count;
+	uint64_t last = 0;
+
+	for (const struct stored_node *node = run->nodes; node < end; node++) {
+		uint64_t step = node->head && node->role != ROLE_UNRELATED ? node->head->manifest->unproven_step : 0;
+
+		for (const struct stored_node *other = run->nodes; other < end; other++)
+			if (other->head && other->head->manifest->unproven_step < step && other->head->name.step >= step)
+				step = 0;
+		last = step > last ? step : last;
+	}
+	return last > 0 ? json_integer((json_int_t)last) : NULL;
+}
+
 static json_t *report_of(const struct stored_run *run, json_t *scores)
 {
 	const struct stored_manifest *manifest = run->nodes->head->manifest;
 	json_t *missed_step = manifest->missed_step > 0 ? json_integer((json_int_t)manifest->missed_step) : json_null();
 
-	return json_pack("{ss sI sI sb sI sI so so so sO}", "model", run->model, "step",
+	return json_pack("{ss sI sI sb sI sI so so so sO so* so*}", "model", run->model, "step",
 			 (json_int_t)manifest->summary.name.step, "updates", (json_int_t)manifest->summary.updates,
 			 "closed", manifest->is_closed, "refused", (json_int_t)manifest->refused, "lost",
 			 (json_int_t)manifest->lost, "missed_step", missed_step, "profiles", profile_rows(manifest),
-			 "tensors", dropped_rows(run->nodes->head), "scores", json_object_get(scores, "scores"));
+			 "tensors", dropped_rows(run->nodes->head), "scores", json_object_get(scores, "scores"),
+			 "unproven_step", unproven_step(run), "better_abandoned",
+			 stored_abandoned_scores(run, json_object_get(scores, "scores")));
 }
 
 json_t *stored_run_scores(const struct stored_run *run)

@@ -57,8 +57,7 @@ bool stored_run_has_nodes(const struct stored_run *run);
  */
 int stored_run_refuse(const struct stored_run *run, const char *cause, struct reason *reason);
 
-/* ---- what is read of a run, in stored_version.c, stored_snapshots.c and stored_report.c ---------------------------
- */
+/* ---- what is read of a run, in stored_version.c, stored_snapshots.c and the like ---------------------------------- */
 
 struct stored_version {
 	struct shard_files files;
@@ -90,6 +89,9 @@ int stored_snapshots_add(struct parts *parts, const char *directory, const char 
  * Returns 0, STATUS_ENOVERSION if there is no checkpoint yet, or an error of stored_run_open.
  */
 int stored_report(const char *directory, const char *model, char **ret_json, struct reason *reason);
+
+/* Returns the report's "better_abandoned" for its member "scores", or NULL if there is none. */
+json_t *stored_abandoned_scores(const struct stored_run *run, const json_t *metrics);
 
 /* Returns a report with only the member "scores" of a run that has a checkpoint, or NULL without memory. */
 json_t *stored_run_scores(const struct stored_run *run);

@@ -16,15 +16,20 @@ void best_note_abandoned(const struct emactl *emactl, const json_t *report, cons
 	const json_t *score = best_score_abandoned(report, metric);
 	const char *run = json_string_value(json_object_get(score, "run")), *archived = strstr(model, "@run-");
 	const struct suggestion export = {.options = {{"--run", run}, {"--best", metric}, {"-o", "abandoned.safetensors"}}};
-	char name[MODEL_NAME_BYTES_MAX + 1];
+	const char *directory = json_string_value(json_object_get(score, "state_dir"));
+	char name[MODEL_NAME_BYTES_MAX + 1], way[sizeof(struct command_line)];
 
 	if (!run)
 		return;
 	snprintf(name, sizeof(name), "%.*s", archived ? (int)(archived - model) : MODEL_NAME_BYTES_MAX, model);
-	output_note(emactl, "A resume or rollback has abandoned a better %s: %s at step %" JSON_INTEGER_FORMAT ". %s writes that version.",
+	if (directory)
+		snprintf(way, sizeof(way), "A daemon on %s has that version as run %s", directory, run);
+	else
+		snprintf(way, sizeof(way), "%s writes that version", emactl_command(emactl, "export", name, &export).quoted);
+	output_note(emactl, "A resume or rollback has abandoned a better %s: %s at step %" JSON_INTEGER_FORMAT ". %s.",
 		    json_string_value(json_object_get(score, "name")),
 		    format_real(json_number_value(json_object_get(score, "value")), 6).text,
-		    json_integer_value(json_object_get(score, "step")), emactl_command(emactl, "export", name, &export).quoted);
+		    json_integer_value(json_object_get(score, "step")), way);
 }
 
 int best_find(const struct emactl *emactl, struct emad_client *client, const struct best_request *request, struct best *ret_best)

@@ -27,7 +27,8 @@ char *report_error(int status, const char *sentence);
 char *report_list(struct service *service, const struct viewer *viewer);
 /* The same with at most one row, that of a model in memory. */
 char *report_list_one(const struct service *service, const struct viewer *viewer, struct text name);
-char *report_show(const struct service *service, const struct model *model, bool tensors); /* with a row for each */
+/* tensors: with a row for each. */
+char *report_show(const struct service *service, const struct viewer *viewer, const struct model *model, bool tensors);
 
 /* ---- report_history.c -------------------------------------------------------------------------------------------- */
 

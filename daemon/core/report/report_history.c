@@ -148,6 +148,6 @@ char *report_history(const struct service *service, const struct viewer *viewer,
 	report_put(whole, root, "continued_by", model ? report_continued(&model->facts) : json_null());
 	report_runs_members(whole, service, viewer, name, root);
 	report_put(whole, root, "scored", report_scored_versions(whole, service, viewer, name, model));
-	report_disk_members(whole, service, name, root);
+	report_disk_members(whole, service, viewer, name, root);
 	return report_dump(root, is_whole);
 }

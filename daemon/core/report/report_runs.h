@@ -20,7 +20,8 @@ json_t *report_scored_versions(bool *whole, const struct service *service, const
 			       const struct model *model);
 
 /* Adds how much a name takes on disk: "disk_bytes", "aside_bytes", "marked_bytes", "aside_us". */
-void report_disk_members(bool *whole, const struct service *service, const char *name, json_t *row);
+void report_disk_members(bool *whole, const struct service *service, const struct viewer *viewer, const char *name,
+			 json_t *row);
 
 /* The whole answer to `list`, from a JSON array of the models in memory. NULL: out of memory. */
 char *report_list_join(struct service *service, const struct viewer *viewer, const char *resident_rows);

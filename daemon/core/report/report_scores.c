@@ -207,6 +207,8 @@ void report_scores_write(bool *whole, const struct service *service, const char 
 		fputs("]}", file);
 	}
 	fputc('}', file);
+	if (metadata->unproven_step != 0)
+		fprintf(file, ",\"unproven_step\":%" PRId64, (int64_t)metadata->unproven_step);
 	abandoned_write(whole, service, model, metadata, file);
 	*whole = *whole && !ferror(file);
 }

@@ -7,13 +7,15 @@ import json
 import os
 import random
 import shutil
+import subprocess
 from dataclasses import replace
 
+import emad
 import numpy as np
 import pytest
 import requeued_rank
 import torch
-from conftest import chance
+from conftest import BUILD, chance
 from ranks import need_gloo
 from requeued_job import Cluster
 from requeued_rank import NAME, Launch
@@ -230,9 +232,10 @@ def test_a_state_brings_its_archived_run_back(tmp_path, parallelism, between):
 
 @pytest.mark.long
 @pytest.mark.parametrize("first, scores", [(12, {24: 2}), (16, {16: 1, 24: 2})])
-def test_a_kill_between_the_two_checkpoints_that_a_score_writes(tmp_path, first, scores):
+def test_a_kill_between_the_two_checkpoints_of_a_scored_shard(tmp_path, first, scores):
     cluster, options = Cluster(tmp_path, "local"), {"every": 4}
-    cluster.launch(Launch("ab", 0, 16, saves=[12, 16], scores={16: 1}, is_killed=True, options=options))
+    killed = Launch("ab", 0, 16, saves=[12, 16], scores={16: 1}, written={16: (0, 1)}, is_killed=True, options=options)
+    cluster.launch(killed)
     for newest in cluster.state.glob(f"*/checkpoints/run%net/{16:020}-*"):
         shutil.rmtree(newest)
     cluster.launch(Launch("ab", first, 24, scores={24: 2}, data=OTHER_DATA, options=options))
@@ -347,3 +350,56 @@ def test_the_last_copy_of_a_finished_run_is_a_snapshot(tmp_path, hosts, last, st
     cluster.launch(Launch(hosts, 0, last, options={"every": 7, "posthoc": 10}))
     assert max(int(path.stem) for path in cluster.files() if "snapshots" in path.parts) == step
     assert cluster.read("posthoc", "--std", "0.1", "-o", tmp_path / "out.safetensors")[0]["step"] == step
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("last_loss", [0.7, 0.01])
+def test_a_host_that_may_have_missed_a_launch_refuses_an_earlier_best(tmp_path, last_loss):
+    """Host b resumes from step 12, which abandons a's step 16. No checkpoint names the run."""
+    cluster = Cluster(tmp_path, "local")
+    one_node = {"parallelism": "ddp", "options": {"every": 1}}
+    cluster.launch(Launch("a", 0, 16, saves=(12,), scores={8: 0.5, 16: 0.1}, is_killed=True, **one_node))
+    cluster.launch(Launch("b", 12, 24, data=dict.fromkeys(range(13, 25), 1), saves=(24,), **one_node))
+    cluster.launch(Launch("a", 24, 28, scores={28: last_loss}, **one_node))
+
+    def export(state, model, *options):
+        words = [BUILD / "emactl", "export", model, "--json", "-o", tmp_path / "best", *options]
+        environment = cluster.environment | {"EMAD_STATE_DIR": str(state)}
+        return subprocess.run(words, env=environment, capture_output=True, text=True, check=False)
+
+    alone = cluster.state_of("a", 0)
+    try:
+        for options in ([], ["--from", alone]):
+            done = export(alone, NAME, "--best", "loss", *options)
+            if last_loss < 0.1:
+                assert json.loads(done.stdout)["step"] == 28
+            else:
+                assert done.returncode == 66 and f"'{NAME}@16'" in done.stderr, done.stderr
+                assert json.loads(export(alone, f"{NAME}@16", *options).stdout)["step"] == 16
+        if last_loss > 0.1:
+            with emad.Client(f"dir://{alone}") as client, pytest.raises(emad.NoVersionError, match="other hosts"):
+                client.view(NAME, best="loss")
+        done = export(alone, NAME, "--best", "loss", "--from", cluster.state)
+        assert json.loads(done.stdout)["step"] == (28 if last_loss < 0.1 else 8)
+    finally:
+        cluster.log_out(alone)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("parallelism", ["fsdp", "ddp"])
+def test_a_run_on_a_shared_home_can_be_pruned_and_is_copied_unless_it_is_sharded(tmp_path, parallelism):
+    cluster = Cluster(tmp_path, "home")
+    cluster.launch(Launch("ab", 0, 16, parallelism, scores={4: 3, 8: 2, 12: 1}, written={16: (0, 1)}))
+    before = cluster.files()
+    copied = cluster.emactl("copy", NAME, "--to", tmp_path / "backup")
+    pruned = cluster.emactl("prune", NAME)
+    cluster.log_out()
+    if parallelism == "fsdp":
+        assert copied.returncode == 65 and "sharded" in copied.stderr and not (tmp_path / "backup").exists()
+    else:
+        assert copied.returncode == 0 and cluster.emactl("verify", tmp_path / "backup").returncode == 0, copied.stderr
+    assert pruned.returncode == 0, pruned.stderr
+    gone = set(before) - set(cluster.files())
+    assert {path.parts[0] for path in gone} == {"checkpoints", *["node-1"] * (parallelism == "fsdp")}, gone
+    for options, step in ([], 16), (["--best", "loss"], 12):
+        assert cluster.read("export", "-o", tmp_path / "out.safetensors", *options)[0]["step"] == step

@@ -91,7 +91,7 @@ def test_each_profile_has_its_own_best(client: emad.Client, run: Any, name: str,
 
 
 def test_a_better_abandoned_version_is_named_and_can_be_read(
-    client: emad.Client, run: Any, name: str, caplog: pytest.LogCaptureFixture
+    daemon: DaemonProcess, client: emad.Client, run: Any, name: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     train(client, name, [{"loss": 5}])
     with client.trainer(name, filled(0), profiles=PROFILES) as trainer:
@@ -104,6 +104,10 @@ def test_a_better_abandoned_version_is_named_and_can_be_read(
         assert value(client, name, best="loss") == 1
     assert abandoned in caplog.text and abandoned in run("scores", name).stderr
     assert value(client, name, best="loss", run=abandoned) == 2
+    caplog.clear()
+    with caplog.at_level(logging.WARNING, "emad"), emad.Client(f"dir://{daemon.directory}/state") as stored:
+        assert value(stored, name, best="loss") == 1
+    assert abandoned in caplog.text and abandoned in run("scores", name, "--from", daemon.directory / "state").stderr
 
 
 def test_a_run_that_is_called_like_a_version_is_refused_only_if_that_exists(own_daemon: DaemonProcess) -> None:

@@ -5,6 +5,8 @@ import errno
 import json
 import os
 import re
+import shutil
+import subprocess
 import signal
 import tempfile
 from collections.abc import Iterator
@@ -223,10 +225,13 @@ def test_two_owners_of_one_name_each_keep_their_own_runs(host: Host, place: str)
         if place == "memory":
             bob.checkpoint("net")
         assert bob.history("net")["archived"] == []
+        (row,) = bob.list()["models"]
         assert bob.view("net", best="loss")["w"][0] == 2
         refusal(bob.view, f"net@run-{hers}")
         with pytest.raises(emad.NoVersionError):
             bob.rollback("net", run=hers)
+    his_files = (path for path in host.directory.glob("state/checkpoints/*/*/*") if "%%old" not in str(path))
+    assert (row["disk_bytes"], row["aside_bytes"]) == (sum(path.stat().st_size for path in his_files), 0)
     with host.client(ALICE) as alice:
         history = alice.history("net")
         assert [run["id"] for run in history["archived"]] == [hers] and his not in json.dumps(history)
@@ -248,6 +253,21 @@ def test_a_prune_takes_only_the_users_own_runs(host: Host) -> None:
     hers = sorted((host.directory / "state/checkpoints").glob("net%%old-*/*"))
     freed = [host.peer(who).ask("prune", model="net")["freed_bytes"] for who in ("bob", "bob")]
     assert freed[0] > 0 == freed[1] and all(path.exists() for path in hers)
+
+
+def test_an_ordinary_user_can_prune_and_is_told_who_can_copy(host: Host, emactl: Path) -> None:
+    host.start()
+    host.train(ALICE, "net")
+    (host.directory / "state").chmod(0o700)
+    tool = shutil.copy(emactl, host.directory)
+
+    def as_alice(*words: str) -> subprocess.CompletedProcess[str]:
+        command = [tool, "-s", host.daemon.url, *words]
+        return subprocess.run(command, user=ALICE, group=ALICE, capture_output=True, text=True, check=False)
+
+    refused = as_alice("copy", "net", "--as", "other")
+    assert refused.returncode == 77 and "Ask an administrator" in refused.stderr
+    assert json.loads(as_alice("prune", "net", "--json").stdout)["freed_disk_bytes"] > 0
 
 
 def test_snapshots_below_another_users_name_stay_private(host: Host) -> None:

@@ -98,11 +98,12 @@ int best_score_find(const json_t *report, const struct best_request *request, st
 				  goal.name, fallback[0] ? "; the best one on disk is '" : "", fallback,
 				  fallback[0] ? "'. Read that name instead" : "");
 	if (unproven && json_integer_value(json_object_get(best, "step")) <= json_integer_value(unproven))
-		return reason_set(reason, STATUS_ENOVERSION,
-				  "the best %s is that of '%s', which the job may have abandoned on other hosts: it came "
-				  "back with a state that does not name its run. If it never resumed from before that "
-				  "step, read that name. Otherwise copy all hosts' state directories into one, and read that",
-				  goal.name, text_at(best, "model"));
+		return reason_set(
+			reason, STATUS_ENOVERSION,
+			"the best %s is that of '%s', which the job may have abandoned on other hosts: it came "
+			"back with a state that does not name its run. If it never resumed from before that "
+			"step, read that name. Otherwise copy all hosts' state directories into one, and read that",
+			goal.name, text_at(best, "model"));
 	(void)snprintf(ret_best->model, sizeof(ret_best->model), "%s", text_at(best, "model"));
 	(void)snprintf(ret_best->profile, sizeof(ret_best->profile), "%s", text_at(best, "profile"));
 	return 0;

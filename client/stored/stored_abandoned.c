@@ -39,11 +39,10 @@ static void rows_add(json_t *better, const struct stored_node *abandoned, const 
 		    !beats_all(json_object_get(metrics, name), json_number_value(value), is_lower))
 			continue;
 		(void)json_array_append_new(
-			better,
-			json_pack("{ss sO sO sO sb so so}", "name", name, "step", json_array_get(row, 0), "profile",
-				  json_array_get(row, 2), "value", value, "lower", is_lower, "run",
-				  json_text_string("%016" PRIx64, manifest->summary.average_id), "state_dir",
-				  json_text_string("%s", abandoned->path)));
+			better, json_pack("{ss sO sO sO sb so so}", "name", name, "step", json_array_get(row, 0),
+					  "profile", json_array_get(row, 2), "value", value, "lower", is_lower, "run",
+					  json_text_string("%016" PRIx64, manifest->summary.average_id), "state_dir",
+					  json_text_string("%s", abandoned->path)));
 	}
 }
 

@@ -12,7 +12,7 @@ struct stored_manifest {
 	bool is_closed;         /* The training has finished. */
 	uint64_t ballot;        /* a random number that the nodes of one launch share, or 0 */
 	uint64_t refused, lost, missed_step, unproven_step;
-	uint64_t origin; /* the id with which the run began */
+	uint64_t origin;      /* the id with which the run began */
 	uint64_t fingerprint; /* This hash of the step, profiles and parameters is equal on all nodes of a DDP job. */
 	double length;        /* the first profile's EMA length in steps, or NaN if unknown */
 	json_t *scores;       /* owned; the member with this name, or NULL */

@@ -39,7 +39,8 @@ struct stored_checkpoints {
 int stored_checkpoints_list(struct stored_checkpoints *checkpoints, const char *directory, struct reason *reason);
 void stored_checkpoints_finish(struct stored_checkpoints *checkpoints);
 
-/* Reads the text of a manifest.json, which the caller frees. Returns 0, STATUS_ECORRUPT, or an error of input_file_open. */
+/* Reads the text of a manifest.json, which the caller frees. Returns 0, STATUS_ECORRUPT, or an error of
+ * input_file_open. */
 int stored_manifest_text_read(const char *path, char **ret_text, uint64_t *ret_bytes, struct reason *reason);
 
 /*

@@ -79,7 +79,8 @@ static json_t *unproven_step(const struct stored_run *run)
 		uint64_t step = node->head && node->role != ROLE_UNRELATED ? node->head->manifest->unproven_step : 0;
 
 		for (const struct stored_node *other = run->nodes; other < end; other++)
-			if (other->head && other->head->manifest->unproven_step < step && other->head->name.step >= step)
+			if (other->head && other->head->manifest->unproven_step < step &&
+			    other->head->name.step >= step)
 				step = 0;
 		last = step > last ? step : last;
 	}

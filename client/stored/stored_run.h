@@ -57,7 +57,8 @@ bool stored_run_has_nodes(const struct stored_run *run);
  */
 int stored_run_refuse(const struct stored_run *run, const char *cause, struct reason *reason);
 
-/* ---- what is read of a run, in stored_version.c, stored_snapshots.c and the like ---------------------------------- */
+/* ---- what is read of a run, in stored_version.c, stored_snapshots.c and the like ----------------------------------
+ */
 
 struct stored_version {
 	struct shard_files files;

@@ -16,7 +16,7 @@ struct copy_item {
 	bool is_marked;
 	/* Of a snapshot it has only the one file's profile. */
 	struct generation_summary summary;
-	bool is_version; /* It is kept for its score, as MODEL@STEP. */
+	bool is_version;                            /* It is kept for its score, as MODEL@STEP. */
 	struct input_file files[PROFILE_COUNT_MAX]; /* owned; the first open_count of the summary's files */
 	uint32_t open_count;
 };

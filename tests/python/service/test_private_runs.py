@@ -6,8 +6,8 @@ import json
 import os
 import re
 import shutil
-import subprocess
 import signal
+import subprocess
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path

@@ -53,11 +53,16 @@ def test_from_pretrained_reads_the_ema(run, client, name, tmp_path, checkpoint, 
     for key in new:  # transformers leaves some uninitialized
         model.get_parameter(key).data.normal_()
     state = averaged(model, name, client)
-    done = run("export", name, "--like", download(checkpoint), "-o", tmp_path / "out")
+    command = "export", name, "--like", download(checkpoint), "-o", tmp_path / "out"
+    if new:
+        refused = run(*command)
+        assert refused.returncode == USAGE and f"no place for {len(new)} of" in refused.stderr, refused.stderr
+        assert not (tmp_path / "out").exists()
+    done = run(*command, *(f"--skip={key}" for key in new))
     client.remove(name)
-    assert done.returncode == 0 and ("warning" in done.stderr) == bool(new), done.stderr
+    assert done.returncode == 0 and "warning" not in done.stderr, done.stderr
     for key, value in type(model).from_pretrained(tmp_path / "out", dtype="auto").state_dict().items():
-        assert f"'{key}'" in done.stderr if key in new else torch.equal(value, state[key].to(value.dtype)), key
+        assert key in new or torch.equal(value, state[key].to(value.dtype)), key
     shutil.rmtree(tmp_path / "out")
 
 

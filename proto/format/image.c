@@ -276,50 +276,6 @@ uint64_t image_data_offset(const uint8_t *image)
 	return HEADER_SIZE_BYTES + json_bytes;
 }
 
-uint64_t image_padding_bytes(const uint8_t *image)
-{
-	const uint64_t data_offset = image_data_offset(image);
-	const uint64_t needed = image_header_end(image, data_offset) + CHECKSUM_MEMBER_BYTES + MODEL_NAME_BYTES_MAX;
-
-	return needed < data_offset ? (data_offset - needed) / IMAGE_PAGE_BYTES * IMAGE_PAGE_BYTES : 0;
-}
-
-uint64_t image_file_bytes(const struct image *image)
-{
-	enum { USUAL_METADATA_BYTES = 1500 };
-
-	return ((image->header_fixed_bytes + USUAL_METADATA_BYTES) / IMAGE_PAGE_BYTES + 1) * IMAGE_PAGE_BYTES +
-	       image->data_bytes;
-}
-
-uint8_t *image_header_trimmed(const uint8_t *image, uint64_t *ret_bytes)
-{
-	const uint64_t bytes = image_data_offset(image) - image_padding_bytes(image);
-	uint8_t *header = aligned_alloc(IMAGE_PAGE_BYTES, bytes);
-
-	if (!header)
-		return NULL;
-	memcpy(header, image, bytes);
-	safetensors_write_size(header, bytes - HEADER_SIZE_BYTES);
-	*ret_bytes = bytes;
-	return header;
-}
-
-void image_header_pad(uint8_t *image, uint64_t padding_bytes, uint64_t file_bytes)
-{
-	const uint64_t bytes = file_bytes >= HEADER_SIZE_BYTES ? image_data_offset(image + padding_bytes) : 0;
-
-	if (padding_bytes == 0)
-		return;
-	/* The slot may still begin with the header of an earlier version, which must not pass for this one's. */
-	safetensors_write_size(image, 0);
-	if (bytes < HEADER_SIZE_BYTES || bytes > file_bytes)
-		return;
-	memmove(image, image + padding_bytes, bytes);
-	memset(image + bytes, ' ', padding_bytes);
-	safetensors_write_size(image, bytes + padding_bytes - HEADER_SIZE_BYTES);
-}
-
 bool image_takes_checksum(const uint8_t *image, uint64_t image_bytes)
 {
 	const uint64_t data_offset = image_bytes >= IMAGE_PAGE_BYTES ? image_data_offset(image) : 0;
@@ -339,8 +295,7 @@ void image_checksum_replace(uint8_t *header, uint64_t covered_bytes, uint64_t ch
 uint8_t *image_header_with_checksum(const uint8_t *image, uint64_t image_bytes, uint64_t *ret_bytes)
 {
 	const uint64_t data_offset = image_data_offset(image), kept = image_header_end(image, data_offset) - strlen("}}");
-	const uint64_t bytes = kept + CHECKSUM_MEMBER_BYTES > data_offset ? data_offset + IMAGE_PAGE_BYTES
-									  : data_offset - image_padding_bytes(image);
+	const uint64_t bytes = data_offset + (kept + CHECKSUM_MEMBER_BYTES > data_offset ? IMAGE_PAGE_BYTES : 0);
 	uint8_t *header = aligned_alloc(IMAGE_PAGE_BYTES, bytes);
 	struct layout_sum *sum = header ? layout_sum_begin() : NULL;
 

@@ -5,9 +5,9 @@
  *     | header size | JSON header, spaces | tensors, widest dtype first, no holes      |
  *                                         ^ a page boundary
  *
- * So a download sends these bytes as they are, a checkpoint only leaves out whole pages of the spaces, and an update runs over long
- * runs of one dtype. The JSON header lists the tensors first and `__metadata__` last. What it says of the tensors never changes.
- * With a new version the daemon writes the metadata anew, into room that was reserved for them.
+ * So export, checkpoint and download write these bytes as they are, and an update runs over long runs of one dtype. The JSON header
+ * lists the tensors first and `__metadata__` last. What it says of the tensors never changes. With a new version the daemon writes
+ * the metadata anew, into room that was reserved for them.
  *
  * Tensors are ordered by the width of the average's dtype (widest first), then by that dtype, then by the dtype that is pushed; then
  * averaged tensors come before copied ones, and these before frozen ones; then the order of the manifest counts. The header has the
@@ -81,23 +81,8 @@ uint64_t image_branch(const uint8_t *header, size_t header_bytes);
 uint64_t image_snapshot_interval(const char *header);
 
 /*
- * How many of the header's spaces a stored file leaves out: whole pages, such that room stays for a checksum and for the longest
- * name that a copy may get. Files of release 0.8.0 and earlier have all of them.
- */
-uint64_t image_padding_bytes(const uint8_t *image);
-
-/* The size of a stored file with a usual amount of metadata. */
-uint64_t image_file_bytes(const struct image *image);
-
-/* Returns the header without those, aligned to a page, for the caller to free; NULL: out of memory. */
-uint8_t *image_header_trimmed(const uint8_t *image, uint64_t *ret_bytes);
-
-/* Makes an image of a file that was read to padding_bytes after its start. If it has no header, the image gets none. */
-void image_header_pad(uint8_t *image, uint64_t padding_bytes, uint64_t file_bytes);
-
-/*
  * A snapshot= file has no manifest, so the last member of its metadata is a checksum: of the header before that member, and of
- * the tensors. Returns a trimmed header with it, aligned to a page, for the caller to free; NULL: out of memory. It may be a page longer.
+ * the tensors. Returns a header with it, aligned to a page, for the caller to free; NULL: out of memory. It may be a page longer.
  */
 uint8_t *image_header_with_checksum(const uint8_t *image, uint64_t image_bytes, uint64_t *ret_bytes);
 

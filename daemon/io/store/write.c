@@ -121,6 +121,21 @@ static int chunk_write(struct writer *writer, struct reason *reason)
 	return bytes_send(writer, reason);
 }
 
+static int bytes_write(struct writer *writer, struct reason *reason)
+{
+	int code = 0;
+
+	if (writer->content->ret_checksum && !(writer->sum = layout_sum_begin()))
+		return -ENOMEM;
+	while (!code && writer->done < writer->content->byte_count)
+		code = chunk_write(writer, reason);
+	if (writer->sum && !code)
+		*writer->content->ret_checksum = layout_sum_end(writer->sum);
+	else
+		(void)layout_sum_end(writer->sum);
+	return code;
+}
+
 /* ---- the file ---------------------------------------------------------------------------------------------------- */
 
 static int file_make(struct writer *writer, int directory, const char *name)
@@ -155,22 +170,16 @@ bool files_is_temporary_suffix(const char *suffix)
 	return strcmp(suffix, ".tmp") == 0;
 }
 
-/* Writes one content behind the other. All but the last are whole pages, and the first gets the checksum. */
+/* Writes one content behind the other. All but the last are whole pages. */
 static int contents_write(struct writer *writer, const struct files_content *contents, size_t count, struct reason *reason)
 {
-	struct layout_sum *sum = contents->ret_checksum ? layout_sum_begin() : NULL;
-	int code = contents->ret_checksum && !sum ? -ENOMEM : 0;
-	uint64_t checksum;
+	int code = 0;
 
 	for (size_t i = 0; !code && i < count; i++) {
-		*writer = (struct writer){ .place = writer->place, .content = &contents[i], .sum = sum, .fd = writer->fd,
+		*writer = (struct writer){ .place = writer->place, .content = &contents[i], .fd = writer->fd,
 			                   .direct = writer->direct, .base = writer->base + writer->done };
-		while (!code && writer->done < contents[i].byte_count)
-			code = chunk_write(writer, reason);
+		code = bytes_write(writer, reason);
 	}
-	checksum = layout_sum_end(sum);
-	if (!code && contents->ret_checksum)
-		*contents->ret_checksum = checksum;
 	if (!code && files_synchronise(writer->place, writer->fd) != 0)
 		code = files_failed(writer->place, reason, "cannot sync", contents->name);
 	if (writer->place->calls->close(writer->fd) != 0 && !code)
@@ -192,8 +201,7 @@ int files_image_write(const struct files_place *place, int directory, const char
 {
 	const uint64_t data_offset = image_data_offset(image->bytes);
 	struct files_content parts[] = { *image, { image->name, image->bytes + data_offset, image->byte_count - data_offset, NULL } };
-	uint8_t *header = image->ret_checksum ? image_header_trimmed(image->bytes, &parts[0].byte_count)
-					      : image_header_with_checksum(image->bytes, image->byte_count, &parts[0].byte_count);
+	uint8_t *header = image_header_with_checksum(image->bytes, image->byte_count, &parts[0].byte_count);
 	struct writer writer = { .place = place, .content = image };
 	int code;
 

@@ -36,6 +36,6 @@ bool files_is_temporary_suffix(const char *suffix);
 int files_file_write(const struct files_place *place, int directory, const char *name,
                      const struct files_content *content, struct reason *reason);
 
-/* The same for an image, whose header is trimmed (image.h). Without ret_checksum, the header gets the checksum. */
+/* The same for an image, whose header gets a checksum of the file (image.h). */
 int files_image_write(const struct files_place *place, int directory, const char *name,
                       const struct files_content *image, struct reason *reason);

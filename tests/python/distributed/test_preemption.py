@@ -292,7 +292,7 @@ def test_a_best_version_that_one_node_has_lost_is_no_best_on_the_others(tmp_path
 def test_each_rank_reads_the_best_version_straight_after_handing_it_over(tmp_path, parallelism):
     cluster = Cluster(tmp_path, "home")
     (tmp_path / ".config/emad").mkdir(parents=True)
-    (tmp_path / ".config/emad/emad.conf").write_text("[checkpoint]\ncheckpoint-bandwidth=2K\n")
+    (tmp_path / ".config/emad/emad.conf").write_text("[checkpoint]\ncheckpoint-bandwidth=20K\n")
     launch = Launch("ab", 0, 8, parallelism, 2, scores={4: 2, 8: 1}, hands_over=[4, 8])
     reports = cluster.launch(replace(launch, before_close=requeued_rank.read_best))
     assert [(one["result"], one["warned"]) for one in reports] == [((8, [4, 8]), [])] * 4

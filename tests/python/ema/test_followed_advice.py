@@ -223,7 +223,7 @@ def test_checkpoint_saves_the_run_once_the_disk_works(shell, own_daemon, client,
     assert client.show(name)["checkpoint"]["step"] == 7
 
 
-@pytest.mark.parametrize(("limit", "expected"), [(2**21, ["1.9 MiB", "2.0 MiB"]), (2**49, [])])
+@pytest.mark.parametrize(("limit", "expected"), [(2**21, ["1.8 MiB", "2.0 MiB"]), (2**49, [])])
 def test_the_first_report_names_the_users_limit_if_that_decides(tmp_path, caplog, limit, expected):
     daemon = DaemonProcess(tmp_path, f"[limits]\ndisk-max-per-user={limit}\n")
     daemon.start()

@@ -25,7 +25,7 @@ class SlowDaemon(DaemonProcess):
         self.start()
 
     def set_disk(self, is_stalled):
-        self.configuration.write_text(self.settings + "[checkpoint]\ncheckpoint-bandwidth=1\n" * is_stalled)
+        self.configuration.write_text(self.settings + "[checkpoint]\ncheckpoint-bandwidth=1K\n" * is_stalled)
         count = self.log().count("reloaded")
         self.signal(signal.SIGHUP)
         self.logged("reloaded", count + 1)

@@ -128,7 +128,7 @@ if sys.argv[1] != "exit":
 def slow_script(process, ending):
     """A script whose final checkpoint has begun, and does not end before the daemon's settings change."""
     process.kill()
-    process.configuration.write_text("[checkpoint]\ncheckpoint-bandwidth=1\n")
+    process.configuration.write_text("[checkpoint]\ncheckpoint-bandwidth=4K\n")
     process.start()
     command, environment = [sys.executable, "-c", SLOW_SCRIPT, ending], {**os.environ, "EMAD_SOCKET": process.url}
     with subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as script:

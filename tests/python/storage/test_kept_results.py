@@ -25,7 +25,7 @@ def test_the_script_s_best_version_only_has_to_fit_and_survives_a_kill(disk, wai
 
     disk.start("#keep-free")
     disk.leave(4.5)
-    model = torch.nn.Linear(352, 256, bias=False)
+    model = torch.nn.Linear(256, 256, bias=False)
     with ModelEMA(model, name=NAME, client=disk.client) as ema:
         for accuracy in (1, 2, 3, 0):
             ema.update(model)

@@ -247,7 +247,7 @@ def test_scores_that_are_handed_over_obey_the_same_rules(disk, said):
         disk.settle()
 
     disk.start()
-    model = torch.nn.Linear(352, 256, bias=False)
+    model = torch.nn.Linear(256, 256, bias=False)
     with ModelEMA(model, name=NAME, client=disk.client) as ema:
         for accuracy in range(1, 6):
             validate(accuracy)
@@ -322,8 +322,8 @@ def test_a_sizeable_run_says_what_it_takes_in_two_lines(disk, said, shell, kind)
                 ema.update(model)
     start, end = said("my net: ")
     assert str(disk.state) in start and "state-dir=" in start and "EMAD_STATE_DIR" not in start
-    assert mebibytes("takes? up to SIZE", start) == pytest.approx(2 * (49 if kind == "posthoc" else 3), rel=0.01)
-    assert mebibytes("Another SIZE", start) == pytest.approx(2 * (6 if kind == "posthoc" else 4), rel=0.01)
+    assert mebibytes("takes? up to SIZE", start) == pytest.approx(2.1 * (49 if kind == "posthoc" else 3), rel=0.01)
+    assert mebibytes("Another SIZE", start) == pytest.approx(2.1 * (6 if kind == "posthoc" else 4), rel=0.01)
     assert "Earlier runs take 356" in start
     on_disk = sum(path.stat().st_size for path in disk.state.glob("*/my*/**/*") if path.is_file())
     assert mebibytes("has left SIZE", end) == pytest.approx(on_disk / 2**20, abs=0.1)

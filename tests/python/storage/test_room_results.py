@@ -183,7 +183,6 @@ def test_a_version_stays_while_it_is_evaluated_and_no_longer(disk):
         view.score(recall=1)
         assert disk.versions() == [1, 2]
         disk.score(trainer, 4, accuracy=1)
-        disk.leave(1.5)
         disk.client.checkpoint(NAME)
         assert disk.versions() == [1]
 
@@ -208,7 +207,7 @@ def test_a_rerun_and_a_resume_leave_the_reserve_to_the_script(disk, resumes, roo
     from emad.torch import ModelEMA
 
     disk.start()
-    model = torch.nn.Linear(352, 256, bias=False)
+    model = torch.nn.Linear(256, 256, bias=False)
     with ModelEMA(model, name=NAME, client=disk.client) as ema:
         ema.update(model)
         state = copy.deepcopy(ema.state_dict())
@@ -341,7 +340,7 @@ def test_the_reserve_is_free_when_the_script_has_its_state(disk):
 
     disk.start("checkpoint-bandwidth=1M")
     disk.leave(6.2)
-    model = torch.nn.Linear(352, 256, bias=False)
+    model = torch.nn.Linear(256, 256, bias=False)
     with ModelEMA(model, name=NAME, client=disk.client) as ema:
         for step in (1, 2, 3):
             ema.update(model)
@@ -413,7 +412,7 @@ def test_a_score_that_could_not_be_stored_travels_in_the_state(disk, wait, full_
     from emad.torch import ModelEMA
 
     disk.start()
-    model = torch.nn.Linear(352, 256, bias=False)
+    model = torch.nn.Linear(256, 256, bias=False)
     ema = ModelEMA(model, name=NAME, url=disk.process.url)
     for step in (1, 2, 3):
         if step == full_from:

@@ -11,11 +11,11 @@ import numpy as np
 import pytest
 from conftest import WAIT_SECONDS, DaemonProcess
 
-VERSION = 356 * 1024  # bytes on disk, of which the file's header takes 4 KiB
+VERSION = 356 * 1024  # bytes on disk, of which the file's header takes 100 KiB
 NAME = "net"
 
 
-def weights(step, count=(VERSION - 4096) // 4):
+def weights(step, count=2**16):
     return {"w": np.full(count, step, np.float32)}
 
 

@@ -177,7 +177,7 @@ START_TEST(a_file_is_the_image_that_readers_see)
 	view = fake_host_expect(&host, fake_view(&host, 700, "run42/net", "short", 0, 0), 0);
 	image = fake_host_map(&host, view->fd) + view->reply.region_offset;
 	ck_assert_uint_eq(order()->step, view->reply.step);
-	ck_assert_uint_eq(order()->items[0].file.byte_count + order()->items[0].file.padding_bytes, view->reply.region_bytes);
+	ck_assert_uint_eq(order()->items[0].file.byte_count, view->reply.region_bytes);
 	ck_assert_int_eq(memcmp(order()->items[0].file.bytes, image, view->reply.region_bytes), 0);
 	fake_host_gone(&host, 700);
 }

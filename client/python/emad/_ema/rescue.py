@@ -14,6 +14,7 @@ from typing import Any
 import torch
 
 from .._base.restarts import AWAY
+from .._connection import link_of
 from .._errors import BusyError, Error, TimeoutError
 from .._files.torch_files import map_safetensors
 from .._group.lineage import shared_step
@@ -58,9 +59,9 @@ class Rescue:
         session = self._session
         is_known = self._generation == session.record.generation
         if self.is_wanted and not (is_known or session.client.is_remote or session.topology.has_other_nodes):
-            history = session.history()
-            self._directory, self._lineage = history.get("directory") or "", history.get("lineage", "")
-            self._generation = session.record.generation if history else -1
+            shown = link_of(session.client).show(session.name)  # history() would wait for the disk.
+            self._directory, self._lineage = (shown["checkpoint"] or {}).get("directory", ""), shown["lineage"]
+            self._generation = session.record.generation
 
     def covers(self, error: Error) -> bool:
         session, topology = self._session, self._session.topology

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any
 
 import torch
@@ -28,7 +29,8 @@ class Flags:
 
     def __init__(self, model: torch.nn.Module, swap: Swap) -> None:
         """Call it once the swap has put its values into the model."""
-        entries = ((table, key) for table in map(vars, layers_in(model)) for key in table.keys() - _OF_PYTORCH)
+        tables: Iterator[dict[str, Any]] = (vars(layer) for layer in layers_in(model))
+        entries = ((table, key) for table in tables for key in table.keys() - _OF_PYTORCH)
         self._flags = [(table, key, table[key]) for table, key in entries if type(table[key]) is bool]
         plain = (one for one in parameters_in(model) if type(one) is torch.nn.Parameter) if self._flags else ()
         swapped: list[torch.Tensor] = [one for one in plain if swap.raw_of(one) is not None]

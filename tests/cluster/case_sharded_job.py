@@ -66,7 +66,7 @@ def run(version):
         login, *hosts = cluster.nodes
         jobs = launch(hosts, True)
         for job in jobs:
-            check(job.step == STEPS and len(job.pids) == 2, f"a rank trains with one daemon: {job} {job.pids}")
+            check(job.step == STEPS and len(job.pids) == 3, f"a rank has one daemon and its keeper: {job} {job.pids}")
         step = login.export("run")
         check(step == STEPS, f"during the job, the login node exports step {step}")
         removal = login.run("emactl remove run")

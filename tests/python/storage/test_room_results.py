@@ -183,6 +183,7 @@ def test_a_version_stays_while_it_is_evaluated_and_no_longer(disk):
         view.score(recall=1)
         assert disk.versions() == [1, 2]
         disk.score(trainer, 4, accuracy=1)
+        disk.leave(1.5)  # Deleting the version frees nothing while the evaluator has its file open.
         disk.client.checkpoint(NAME)
         assert disk.versions() == [1]
 

@@ -76,7 +76,7 @@ class OwnStatistics:
             new = torch.cat([target.flatten() for target in targets.values()]).to(dtype)
             # A statistic that has overflowed stays out of the EMA, as on rank 0.
             moved = torch.where(new.isfinite(), old.mul(1 - share).add_(new, alpha=share), old)
-            parts = moved.split([target.numel() for target in targets.values()])
+            parts = moved.split([target.numel() for target in targets.values()])  # type: ignore[no-untyped-call]
             self._values.update((name, part.view(targets[name].shape)) for name, part in zip(targets, parts))
 
 

@@ -25,7 +25,7 @@ class MissingUpdate:
         """`name` is None for an unnamed EMA, which no other process reads."""
         self._name = name
         self._steps = 0
-        self._has_reader = name is not None
+        self.has_reader = name is not None
         self.hooks: list[Callable[[], None]] = []
         """Functions that remove the optimizer hooks that call on_step(). cancel() runs them."""
         self.watched: Callable[[], list[Any]] = list
@@ -44,7 +44,7 @@ class MissingUpdate:
 
         From then on, even an unnamed EMA warns at garbage collection or exit if it was never updated.
         """
-        self._has_reader = True
+        self.has_reader = True
 
     def cancel(self) -> None:
         """Turns the warning off, for example because the script has called update() or replaced this EMA by another."""
@@ -66,7 +66,7 @@ class MissingUpdate:
 
     def _collected(self) -> None:
         self.cancel()
-        if self._is_update_overdue() and self._has_reader:
+        if self._is_update_overdue() and self.has_reader:
             self._warn()
 
     def _warn(self) -> None:

@@ -89,9 +89,8 @@ def as_model_saves(module: torch.nn.Module, values: OrderedDict[str, Any]) -> Or
 def has_own_way(module: torch.nn.Module) -> bool:
     """Returns whether a module customizes its state_dict. Always False if it has scripted or FSDP1 layers."""
     layers = list(layers_in(module))
-    if any(isinstance(layer, torch.jit.ScriptModule) or _is_fsdp(layer) for layer in layers):
-        return False
-    return saves_in_own_way(layers)
+    is_special = (isinstance(layer, torch.jit.ScriptModule) or _is_fsdp(layer) for layer in layers)
+    return saves_in_own_way(layers) and not any(is_special)
 
 
 def saves_in_own_way(layers: list[torch.nn.Module]) -> bool:

@@ -120,8 +120,12 @@ def test_a_new_best_does_not_wait_for_a_checkpoint_that_nobody_has_asked_for(slo
     job = Job(slow)
     job.validate(2, wait=True)
     slow.set_disk(is_stalled=True)
+    (manifest,) = slow.directory.glob("state/checkpoints/net/0*/manifest.json")
+    text = manifest.read_text()
+    manifest.write_text("{}")  # It cannot take the worse score, which therefore needs a checkpoint.
     job.validate(3)
-    wait_until(lambda: job.client.show("net")["checkpoint"]["writing"])
+    wait_until(lambda: len(list(manifest.parent.parent.glob("*/*.safetensors*"))) > 1)
+    manifest.write_text(text)
     job.validate(1)
     job.train()
     job.assert_best(12, job.seen)

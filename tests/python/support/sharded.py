@@ -4,6 +4,7 @@ Each layout trains for some steps. The average must be, bit for bit, that of the
 collectives here. Prints the layouts that were right. EMAD_TEST_PLACE names the device of the models; by default it is the CPU.
 """
 
+import concurrent.futures
 import contextlib
 import os
 import shutil
@@ -350,6 +351,53 @@ def written_in_a_swap():
             assert_equal(whole_of(model), weights)
             assert_equal(whole(ema.state_dict()["ema"]), average)
         dist.barrier()
+
+
+def kept_tensors():
+    """What one rank keeps of the averaged module is current, in any thread, and the others need not know of it."""
+    model, generator = fsdp(), torch.Generator().manual_seed(rank)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1, foreach=False)
+    options = {"name": "shards/kept", "schedule": "constant:decay=0.75", "client": client, "resume": "never"}
+    with emad.torch.ModelEMA(model, **options) as ema:
+        expected, (name, parameter) = whole_of(model), next(ema.ema.named_parameters())
+
+        def step():
+            train(model, optimizer, generator)
+            ema.update(model)
+            averaged(expected, whole_of(model))
+
+        def check_own(read, values):
+            assert rank or torch.equal(read().cpu(), values[name].chunk(world)[0])
+
+        def in_thread(read):
+            with concurrent.futures.ThreadPoolExecutor(1) as pool:
+                return pool.submit(read).result()
+
+        with unittest.mock.patch.object(emad.Client, "view", side_effect=AssertionError("nobody has read")):
+            for _ in range(STEPS):
+                step()
+        for read in (lambda: parameter.to_local().clone(), lambda: ema.ema.state_dict()[name].to_local()):
+            step()
+            check_own(lambda read=read: in_thread(read), expected)
+            assert_equal(whole(ema.ema.state_dict()), expected)
+
+        alias = None if rank else parameter.data.to_local()
+        step()
+        state, saved = ema.state_dict(), dict(expected)
+        step()
+        check_own(lambda: alias, expected)
+        assert_equal(whole(ema.ema.state_dict()), expected)
+        ema.load_state_dict(state)
+        check_own(lambda: alias, saved)
+
+        alias, expected = parameter.data.to_local(), saved
+        step()
+        alias.add_(1)
+        for tied in (name, "head.weight"):
+            expected[tied] = expected[tied] + 1
+        assert_equal(whole(ema.ema.state_dict()), expected)
+        step()
+        assert_equal(whole(ema.state_dict()["ema"]), expected)
 
 
 def flat_shards_are_no_replicas():

@@ -1,4 +1,4 @@
-"""With non_blocking=True a frozen base stays on the device, and the EMA is that of the original class."""
+"""A frozen base stays on the device, and the EMA is that of the original class."""
 
 import pytest
 
@@ -50,9 +50,18 @@ class Pair:
 
 
 @pytest.mark.parametrize("non_blocking", [False, True])
-def test_only_the_promise_leaves_frozen_weights_on_the_device(device, client, non_blocking):
+def test_frozen_weights_stay_on_the_device(device, client, non_blocking):
     with (pair := Pair(client, non_blocking)).ours:
-        assert pair.step(8) == (0 if non_blocking else 2)
+        assert pair.step(8) == 0
+        pair.check()
+
+
+def test_by_default_any_write_to_a_frozen_weight_is_noticed_at_once(device, client):
+    with (pair := Pair(client, non_blocking=False)).ours:
+        pair.step(8)
+        assert pair.step(1, lambda model: model["first"].weight.data[7, 3].add_(1)) == 2
+        pair.check()
+        assert pair.step(3) == 0
         pair.check()
 
 
@@ -74,15 +83,17 @@ def test_weights_that_are_written_in_every_step_are_not_taken_for_frozen(device,
 @pytest.mark.long
 @pytest.mark.quick("written through .data", "unfrozen")
 @pytest.mark.parametrize("first_change", CHANGES)
-def test_frozen_weights_may_change_after_a_fence(device, client, first_change):
+def test_frozen_weights_may_change_and_only_the_promise_needs_a_fence(device, client, first_change):
     draw = chance()
-    with (pair := Pair(client)).ours:
-        pair.step(8)
-        for change in first_change, *draw.choices(list(CHANGES), k=3):
-            pair.ours.fence()
-            CHANGES[change](pair.model)
-            pair.step(draw.randint(1, 4))
-            pair.check()
+    for non_blocking in True, False:
+        with (pair := Pair(client, non_blocking)).ours:
+            pair.step(8)
+            for change in first_change, *draw.choices(list(CHANGES), k=3):
+                if non_blocking:
+                    pair.ours.fence()
+                CHANGES[change](pair.model)
+                pair.step(draw.randint(1, 4))
+                pair.check()
 
 
 def test_a_load_between_the_step_and_the_update_needs_no_fence(device, client):

@@ -1,7 +1,8 @@
 """Chooses the frozen weights that a GPU need not copy to the CPU again.
 
-Only the host could notice a write through .data in time, by waiting for the GPU in every step. So this needs the
-promise of non_blocking=True, and like WriteCheck it tests that promise in the first updates.
+PyTorch does not count a write through .data, so by default the GPU sums these weights in every update, and the host
+waits for the checksums. That reads them once more, where a copy would cross the bus and be averaged. non_blocking=True
+promises that there is no such write, and like WriteCheck this tests the promise only in the first updates.
 """
 
 from __future__ import annotations
@@ -9,25 +10,36 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+import torch
+
 from .._models.samples import checksums
 from .._push.frozen import Frozen
 
 _CHECKED_UPDATES = 3
+_CHANGES_MAX = 16  # Weights that change in so many of the first updates are trained in some way.
 
 
 class FrozenBase:
     def __init__(self) -> None:
-        self._checks_left = _CHECKED_UPDATES
+        self._checks_left, self._changes_left = _CHECKED_UPDATES, _CHANGES_MAX
         self._last: tuple[dict[int, int], list[int]] = {}, []  # The versions and checksums at the last check.
-        self._is_written = False
 
-    def versions(self, frozen: Frozen, tensors: Sequence[Any]) -> dict[int, int]:
+    def versions(self, frozen: Frozen, tensors: Sequence[Any], is_promised: bool) -> dict[int, int]:
         """As Frozen.versions(), but empty unless the weights have been seen to stay as they are between updates."""
-        versions = {} if self._is_written else frozen.versions(tensors)
-        if not (versions and self._checks_left):
+        versions = frozen.versions(tensors) if self._changes_left else {}
+        if not versions or (is_promised and not self._checks_left):
             return versions
-        (before, sums), self._last = self._last, (versions, checksums([tensors[i] for i in versions]).tolist())
-        if before == versions:
+        try:
+            sums = checksums([tensors[index] for index in versions]).tolist()
+        except torch.cuda.OutOfMemoryError:  # Other devices raise the same class. A copy needs no memory.
+            return {}
+        if not self._checks_left:
+            return {index: hash((version, total)) | 1 for (index, version), total in zip(versions.items(), sums)}
+        (before, sums_before), self._last = self._last, (versions, sums)
+        if before != versions:
+            self._changes_left -= 1
+        elif sums_before != sums:
+            self._changes_left = 0
+        else:
             self._checks_left -= 1
-            self._is_written = sums != self._last[1]
         return {}

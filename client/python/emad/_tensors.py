@@ -109,9 +109,15 @@ def kind_text(tensor: Any) -> str:
     return " ".join(str(kind).rpartition(".")[2] for kind in kinds)
 
 
+@functools.cache
+def _name_of(dtype: Any) -> str:
+    return str(dtype).rpartition(".")[2]
+
+
+@functools.cache
 def dtype_is_known(dtype: Any) -> bool:
     """Whether tensors of that torch dtype can be averaged or carried along: as they are, or as pairs of real numbers."""
-    name = str(dtype).rpartition(".")[2]
+    name = _name_of(dtype)
     return {"complex32": "float16", "complex64": "float32", "complex128": "float64"}.get(name, name) in _NAMES
 
 
@@ -321,7 +327,7 @@ def describe(name: str, tensor: Any) -> Tuple[str, Tuple[int, ...]]:
     """The safetensors name of the dtype, and the shape. TypeError says what was given and what is accepted."""
     if _is_torch(tensor):
         _torch_check(name, tensor)
-        long = str(tensor.dtype).rpartition(".")[2]
+        long = _name_of(tensor.dtype)
     elif _is_array(tensor):
         long = tensor.dtype.name if tensor.dtype.isnative else f"{tensor.dtype.name} in non-native byte order"
     else:
@@ -358,8 +364,7 @@ def _kind(module: str, name: str) -> Optional[type]:
 
 
 def _is_torch(tensor: Any) -> bool:
-    kind = _kind("torch", "Tensor")
-    return kind is not None and isinstance(tensor, kind)
+    return isinstance(tensor, getattr(sys.modules.get("torch"), "Tensor", ()))
 
 
 def _is_array(tensor: Any) -> bool:

@@ -62,7 +62,7 @@ class ParameterSource(WeightSource):
         """Called when a parameter has been garbage-collected."""
         self._are_named = are_named
         self._died: list[int] = []
-        self._placeholders: dict[str, torch.Tensor] = {}
+        self._kinds_seen: dict[str, tuple[torch.dtype, torch.Size]] = {}
         source = weakref.ref(self)
 
         def bury(index: int, is_at_end: Callable[[], bool] = sys.is_finalizing) -> None:
@@ -126,11 +126,17 @@ class ParameterSource(WeightSource):
 
     def named(self, step: int | None = None) -> dict[str, Any]:
         """Returns the weights by name, with NaN for freed ones so that the EMA can still be loaded and edited."""
-        weights = {place.name: place.table[place.key].detach() for place in self.places if place.found() is not None}
-        for name in weights.keys() - self._placeholders.keys():
-            nan = torch.full((), math.nan, device="cpu").to(weights[name].dtype)
-            self._placeholders[name] = nan.expand(weights[name].shape)
-        return {place.name: weights.get(place.name, self._placeholders[place.name]) for place in self.places}
+        weights = {}
+        for place in self.places:
+            try:
+                weights[place.name] = weight = place.table[place.key].detach()
+            except KeyError:
+                dtype, shape = self._kinds_seen[place.name]
+                weights[place.name] = torch.full((), math.nan, device="cpu").to(dtype).expand(shape)
+            else:
+                if place.name not in self._kinds_seen:
+                    self._kinds_seen[place.name] = weight.dtype, weight.shape
+        return weights
 
     def as_view(self) -> dict[str, torch.Tensor]:
         return {canonical_name(name): weight for name, weight in self.named().items()}

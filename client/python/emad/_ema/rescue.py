@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import math
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any
@@ -36,8 +37,8 @@ def is_absent(values: Iterable[Any]) -> bool:
     """Whether these tensors were saved in place of an EMA that was out of reach."""
     dense = (one for one in values if isinstance(one, torch.Tensor) and one.layout is torch.strided)
     floats = (local_part(one) for one in dense if one.dtype is torch.float32 and not one.is_meta)
-    firsts = (one.detach().flatten()[:1] for one in floats if not is_opaque(one))
-    return any(one.isnan().any() and one.clone().view(torch.int32).item() == _ABSENT for one in firsts)
+    firsts = (one.detach()[(0,) * one.dim()] for one in floats if one.numel() and not is_opaque(one))
+    return any(math.isnan(one.item()) and one.clone().view(torch.int32).item() == _ABSENT for one in firsts)
 
 
 class Rescue:

@@ -26,13 +26,13 @@ class Watch:
 
     def reset(self, values: bool = True) -> None:
         """Records a new baseline. With `values=False`, only the addresses and version counters are recorded."""
-        self._marks = self.marks()
+        self._marks = _marks_of(parameters := self._parameters())
         if values:
-            self._samples.take(self._parameters())
+            self._samples.take(parameters)
 
     def marks(self) -> Marks:
         """Returns each parameter's address and version counter, which reveal writes such as a checkpoint load."""
-        return [(one.data_ptr(), 0 if one.is_inference() else one._version) for one in self._parameters()]
+        return _marks_of(self._parameters())
 
     def written(self, may_wait: bool) -> tuple[bool, float]:
         """Returns (whether any parameter was written since reset(), the fraction of the model that has changed).
@@ -42,12 +42,16 @@ class Watch:
         Version counters miss writes through `.data`, so a sample of the values is compared too. For GPU parameters that
         needs a synchronization, so it is done only if `may_wait` is set or marks() has already shown a write.
         """
-        parameters, is_marked = self._parameters(), self.marks() != self._marks
+        is_marked = _marks_of(parameters := self._parameters()) != self._marks
         should_sample = is_marked or may_wait or all(one.is_cpu for one in parameters)
         if not should_sample:
             return False, 0.0
         count = sum(parameters[index].numel() for index in self._samples.written(parameters))
         return count > 0 or is_marked, count / max(1, sum(one.numel() for one in parameters))
+
+
+def _marks_of(parameters: list[torch.Tensor]) -> Marks:
+    return [(one.data_ptr(), 0 if one.is_inference() else one._version) for one in parameters]
 
 
 def warn_if_kept(name: str, specifications: Iterable[str], updates: int) -> None:

@@ -14,6 +14,7 @@ import functools
 import itertools
 import json
 import logging
+import multiprocessing
 import os
 import random
 import socket
@@ -23,6 +24,7 @@ import threading
 import time
 import warnings
 from collections.abc import Callable, Iterator
+from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -124,8 +126,9 @@ def client_cases(model: torch.nn.Module, daemon: Daemon, tcp: str) -> Iterator[t
 
 
 def c_cases(model: torch.nn.Module, daemon: Daemon) -> Iterator[Case]:
-    """bench_c_loop has as many parameters in one tensor."""
-    command = [BUILD / "tests/bench/bench_c_loop", daemon.url, str(sum(one.numel() for one in model.parameters()))]
+    """bench_c_loop has as many parameters, in as many tensors of one size."""
+    sizes = [one.numel() for one in model.parameters()]
+    command = [BUILD / "tests/bench/bench_c_loop", daemon.url, str(sum(sizes)), str(len(sizes))]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as loop:
 
         def timed(column: int) -> float:
@@ -135,6 +138,21 @@ def c_cases(model: torch.nn.Module, daemon: Daemon) -> Iterator[Case]:
         yield Case("background update", lambda: timed(1), "own loop", lambda: timed(0))
         yield Case("update", lambda: timed(2), "own loop", lambda: timed(0))
     daemon.client.remove("c")
+
+
+def first_start_case(daemon: Daemon) -> Case:
+    """Each class pays for its imports and caches in a process of its own."""
+
+    def timed(is_ours: bool) -> float:
+        with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as process:
+            return process.submit(first_start, is_ours, daemon.url).result()
+
+    return Case("the first of a process", functools.partial(timed, True), "original", functools.partial(timed, False))
+
+
+def first_start(is_ours: bool, url: str) -> float:
+    model, kind = make_model(random.Random(0), *SIZES["small"]), KINDS["EMAModel"]
+    return seconds_of(lambda: kind.update(kind.make(is_ours, model, url=url), model))
 
 
 def cases_of(model: torch.nn.Module, daemon: Daemon, tcp: str) -> Iterator[tuple[str, Case]]:
@@ -150,7 +168,9 @@ def measure(quick: bool, seed: int) -> Iterator[Row]:
     with Daemon(slots=None, keeps=True, http=True, more=f"[network]\nlisten={tcp}\nanonymous=push\n") as daemon:
         for size, shape in (QUICK_SIZES if quick else SIZES).items():
             begun = time.monotonic()
-            for interface, (feature, ours, peer, theirs) in cases_of(make_model(draw, *shape), daemon, tcp):
+            cases = cases_of(make_model(draw, *shape), daemon, tcp)
+            first = [("EMAModel", first_start_case(daemon))] if size == "small" and not quick else []
+            for interface, (feature, ours, peer, theirs) in itertools.chain(first, cases):
                 times = [(1e3 * ours(), 1e3 * theirs()) for _ in rounds(1 if quick else 15, 1)]
                 values, peers = zip(*times)
                 yield compared("wide", f"{interface}, {feature}, {size}", "ms", values, peer, peers)

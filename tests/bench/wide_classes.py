@@ -122,9 +122,15 @@ def class_cases(name: str, model: torch.nn.Module, client: emad.Client) -> Itera
         "state_dict()": lambda ema: states.update({id(ema): copy.deepcopy(ema.state_dict())}),
         "load and update": lambda ema: (ema.load_state_dict(states[id(ema)]), kind.update(ema, model)),
     }
+
+    def timed(feature: str, ema: Any) -> float:
+        if feature == "load and update":
+            client.history("net")  # Waits until the step that the last round has abandoned is archived.
+        return seconds_of(lambda: features[feature](ema))
+
     with ours:
-        for feature, call in features.items():
-            timers = [functools.partial(seconds_of, functools.partial(call, ema)) for ema in (ours, theirs)]
+        for feature in features:
+            timers = [functools.partial(timed, feature, ema) for ema in (ours, theirs)]
             yield Case(feature, timers[0], "original", timers[1])
     client.remove("net")
 

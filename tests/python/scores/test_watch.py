@@ -133,8 +133,8 @@ def test_a_watch_may_be_started_before_the_training(emactl, own_daemon, there):
 
 @pytest.mark.long
 def test_an_evaluator_waits_for_its_run_and_takes_the_last_version(watch, daemon, name, tmp_path):
-    def told(words):
-        return words in seen.process.stderr.readline().decode()
+    def told(words):  # A second note says that the run has no version yet, if the watch sees it so.
+        return any(words in line.decode() for line in seen.process.stderr)
 
     seen = watch(name, "--every", 50, "--dir", tmp_path, "--exec", "true", "--until-step", 200)
     assert told("waiting for it to appear")
@@ -527,5 +527,5 @@ def test_python_goes_on_with_a_training_that_began_anew(daemon, trainer, name):
 
         timer = threading.Timer(0.3, begin_anew)
         timer.start()
-        assert next(views).step == 2
+        assert next(view.step for view in views if view.step > 0) == 2  # The new run's step 0 may come first.
         timer.join()

@@ -14,6 +14,7 @@ from typing import Any
 from ..._base.own_names import canonical_name
 from ..._base.safetensors import IMPORTED, OWN_ATTRIBUTES
 from ..._errors import Error, ManifestError
+from ..._group.whole import whole_shapes
 from ..session import Session
 
 Shapes = Mapping[str, tuple[int, ...]]
@@ -30,7 +31,7 @@ def is_waiting(session: Session) -> bool:
 
 def fit(session: Session) -> None:
     """Stores the import again under the job's names, if they differ. Its first form is archived."""
-    own = {canonical_name(name): shape for name, shape in session.source.shapes().items()}
+    own = {canonical_name(name): shape for name, shape in whole_shapes([session.source.shapes()]).items()}
     with session.client.view(session.name, part=True) as view:
         metadata, tensors, step = view.image_metadata, view.state_dict(), view.step
         stored = {name: tuple(one.shape) for name, one in tensors.items()}

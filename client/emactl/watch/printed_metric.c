@@ -1,5 +1,5 @@
 /*
- * Chooses between labelled values and bare numbers. See printed_metric.h.
+ * Takes a labelled value, unless another number may be the result. See printed_metric.h.
  */
 #include "client/emactl/watch/printed_metric.h"
 
@@ -21,8 +21,8 @@ static bool is_value_line(const char *line)
 
 /* What stands outside of progress bars. */
 struct numbers {
-	unsigned line_count;    /* of lines with a number */
-	const char *value_line; /* the last line with nothing but a value, or NULL */
+	bool has_any;
+	bool has_value; /* a line has nothing but a value; `value` is the last such */
 	struct printed_number value;
 };
 
@@ -36,9 +36,9 @@ static struct numbers numbers_find(const char *text)
 		end = printed_line_end(line);
 		if (memchr(line, PRINTED_BAR, (size_t)(end - line)) || !printed_number_next(line, line, &number))
 			continue;
-		found.line_count++;
+		found.has_any = true;
 		if (is_value_line(line)) {
-			found.value_line = line;
+			found.has_value = true;
 			found.value = number;
 		}
 	}
@@ -51,17 +51,14 @@ struct printed_metric printed_metric_find(const char *output, const char *errors
 	const struct numbers numbers = numbers_find(output);
 	const bool is_printed = printed.rank > LABEL_WEAK && !printed.is_in_bar;
 	const struct labelled *best = is_printed || printed.rank >= logged.rank ? &printed : &logged;
-	const bool is_lone = is_only && numbers.line_count == 1 && numbers.value_line && !numbers.value.is_ambiguous;
 	const bool has_rival = !logged.is_ambiguous && logged.rank > LABEL_NONE && printed.rank > LABEL_NONE &&
 			       printed.rank < LABEL_KEY && printed.value != logged.value;
-	const bool has_lone_rival = is_only && numbers.value_line && !numbers.value.is_integer && best->rank < LABEL_KEY &&
-				    islessgreater(numbers.value.value, best->value);
+	/* A progress bar shows running values, of which a number on a line of its own may be the result. */
+	const bool has_lone_rival = is_only && numbers.has_value && (best->is_in_bar || !numbers.value.is_integer) &&
+				    best->rank < LABEL_KEY && islessgreater(numbers.value.value, best->value);
 
-	/* A progress bar shows running values, of which the lone number is the result. */
-	if (is_lone && (best->rank == LABEL_NONE || best->is_in_bar))
-		return (struct printed_metric){METRIC_CERTAIN, numbers.value.value, numbers.value_line};
 	if (best->rank == LABEL_NONE)
-		return (struct printed_metric){numbers.line_count > 0 ? METRIC_UNNAMED : METRIC_MISSING, (double)NAN, NULL};
+		return (struct printed_metric){numbers.has_any ? METRIC_UNNAMED : METRIC_MISSING, (double)NAN, NULL};
 	if (best->is_ambiguous || has_rival || has_lone_rival)
 		return (struct printed_metric){METRIC_AMBIGUOUS, (double)NAN, best->line};
 	return (struct printed_metric){METRIC_CERTAIN, best->value, best->line};

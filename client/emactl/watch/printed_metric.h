@@ -1,8 +1,8 @@
 /*
  * Decides which number in the output of an evaluation is a metric. Pure.
  *
- * A number counts if it is the only value of a key or label that is the name and nothing else, or if the command prints
- * no other number. Nothing is guessed, because a wrong score would decide which version is kept.
+ * A number counts if it is the only value of a key or label that is the name and nothing else.
+ * Nothing is guessed, because a wrong score would decide which version is kept.
  */
 #pragma once
 
@@ -18,11 +18,11 @@ enum metric_certainty {
 struct printed_metric {
 	enum metric_certainty certainty;
 	double value;     /* NaN unless it is certain */
-	const char *line; /* where the name or the value stands, or NULL; borrowed from the text */
+	const char *line; /* where the name stands, or NULL; borrowed from the text */
 };
 
 /*
  * output, errors: the clean texts (printed_text.h) of standard output and standard error. Python's logging writes to the latter, so a
- * labelled value counts there, too. is_only: no other metric is wanted, so that a number without a label may be this one.
+ * labelled value counts there, too. is_only: no other metric is wanted, so that a number without a label is a rival.
  */
 struct printed_metric printed_metric_find(const char *output, const char *errors, const char *name, bool is_only);

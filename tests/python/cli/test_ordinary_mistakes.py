@@ -118,7 +118,7 @@ def test_tune_stops_at_the_first_output_without_its_key(run, tunable, tmp_path):
 
 
 def test_tune_recommends_nothing_if_all_trials_are_equal(client, run, tunable, tmp_path):
-    arguments = ("tune", tunable, "--score", "loss", "--trials", "3", "--exec", "echo 0.5")
+    arguments = ("tune", tunable, "--score", "loss", "--trials", "3", "--exec", "echo loss: 0.5")
     done = run(*arguments, cwd=tmp_path)
     assert "no EMA length is recommended" in done.stdout
     assert not re.search(r"\*|next run|lowest", done.stdout)
@@ -132,7 +132,7 @@ def test_tune_recommends_nothing_if_all_trials_are_equal(client, run, tunable, t
 
 @pytest.mark.parametrize("best", ["0.01", "0.0529"])
 def test_the_error_in_a_warning_of_tune_is_that_of_the_row_that_it_names(run, tunable, tmp_path, best):
-    command = f"test {{std}} = {best}; echo $?"
+    command = f"test {{std}} = {best}; echo loss: $?"
     done = run("tune", tunable, "--score", "loss", "--trials", "3", "--exec", command, cwd=tmp_path)
     std, place, error = re.search(r"relative length (\S+) \((.+?)\) .*? error of (\S+) %", done.stderr).groups()
     assert re.search(rf"^{std} +\S+ +{error} %", done.stdout, re.MULTILINE)

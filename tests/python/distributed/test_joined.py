@@ -76,7 +76,16 @@ def test_all_readers_give_what_one_daemon_gives(clusters, tool, exported, tmp_pa
 
     def reconstruct(where):
         tool("posthoc", NAME, *where, "--std", "0.2", "-o", "posthoc.safetensors")
-        search = "--score", "loss", "--trials", "3", "--exec", "cksum <{file} >&2; echo {std}", "-o", "t.safetensors"
+        search = (
+            "--score",
+            "loss",
+            "--trials",
+            "3",
+            "--exec",
+            "cksum <{file} >&2; echo loss: {std}",
+            "-o",
+            "t.safetensors",
+        )
         report = json.loads(tool("tune", NAME, *where, *search, "--json").stdout)
         return report, tensors_in(tmp_path / "posthoc.safetensors"), tensors_in(tmp_path / "t.safetensors")
 

@@ -107,7 +107,7 @@ def test_another_host_exports_and_watches_over_tls(switch, secure_nodes, emactl,
     export = export.replace("gpu1", nodes[0].host.address).replace("gpu2", nodes[1].host.address)
     watch = (
         f"emactl watch run42/net --socket {nodes[1].host.address}:7475,{nodes[0].host.address}:7475 --json "
-        "--until-step 2 --score loss --exec 'cp {file} step{step}.safetensors; echo {step}'"
+        "--until-step 2 --score loss --exec 'cp {file} step{step}.safetensors; echo loss: {step}'"
     )
     elsewhere = ["ip", "netns", "exec", switch.hosts[2].namespace, "sh", "-c"]
     options = {"env": environment, "cwd": tmp_path, "stdout": subprocess.PIPE, "text": True}

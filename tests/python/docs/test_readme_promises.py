@@ -129,7 +129,7 @@ class User:
 
     def score(self):
         """Evaluates the version before EVENT_STEP from another process."""
-        options = "--every", 100, "--until-step", 100, "--score", "accuracy", "--exec", "echo 0.9"
+        options = "--every", 100, "--until-step", 100, "--score", "accuracy", "--exec", "echo accuracy: 0.9"
         self.emactl("watch", NAME, *options)
 
 

@@ -59,7 +59,11 @@ def test_one_run_gives_several_metrics_each_with_its_direction(watch, client, na
 
 @pytest.mark.parametrize(
     ("command", "shown"),
-    [("echo 0.9134; echo Done in 12.3 s", "accuracy: VALUE"), ("echo eval_accuracy: 0.9", "'eval_accuracy: 0.9'")],
+    [
+        ("echo 0.9134", "accuracy: VALUE"),
+        ("echo 0.9134; echo Done in 12.3 s", "accuracy: VALUE"),
+        ("echo eval_accuracy: 0.9", "'eval_accuracy: 0.9'"),
+    ],
 )
 def test_a_guess_is_not_stored(watch, client, name, command, shown):
     done = watch(command, "--score", "accuracy=max")

@@ -335,7 +335,7 @@ def test_a_score_waits_for_a_daemon_that_is_started_anew(emactl, own_daemon, rea
         "--exec",
     ]
     with subprocess.Popen(
-        [*command, f"touch {begun}; while [ ! -e {go} ]; do sleep 0.1; done; echo 7"], stderr=subprocess.DEVNULL
+        [*command, f"touch {begun}; while [ ! -e {go} ]; do sleep 0.1; done; echo speed: 7"], stderr=subprocess.DEVNULL
     ):
         while not begun.exists():
             time.sleep(0.01)
@@ -554,7 +554,7 @@ def test_emactl_scores_watches_and_exports(emactl, own_daemon, reached, trainer,
     done = run(*watched, "--score", "accuracy", "--exec", command)
     assert done.returncode == 0 and "accuracy: 0.25" in done.stdout and "is the best so far" in done.stderr, done
     watched[1] += ":raw,ema"
-    done = run(*watched, "--score", "seconds", "--lower", "--exec", "echo {profile} {file} | wc -c")
+    done = run(*watched, "--score", "seconds", "--lower", "--exec", "echo seconds: $(echo {profile} {file} | wc -c)")
     assert (done.returncode, done.stderr.count("is the best so far")) == (0, 1), done
     seconds = reached.scores(name)["seconds"]
     assert seconds["lower"] and [(row["step"], row["profile"]) for row in seconds["scores"]] == [(2, "raw"), (2, "ema")]

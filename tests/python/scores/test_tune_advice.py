@@ -143,7 +143,7 @@ def test_the_printed_advice_keeps_the_rules_of_the_run(client, run, name, tmp_pa
         "--score",
         "loss",
         "-x",
-        "echo {std}",
+        "echo loss: {std}",
         "--range",
         "0.12:0.16",
         "-o",

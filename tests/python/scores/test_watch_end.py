@@ -52,7 +52,7 @@ def evaluate(request, run, tmp_path):
             "--score",
             "loss",
             "-x",
-            "echo {step}",
+            "echo loss: {step}",
             "--json",
             url=url,
             cwd=tmp_path,

@@ -73,7 +73,7 @@ def test_a_damaged_snapshot_is_refused(own_daemon: DaemonProcess, run: Any, tmp_
     commands = (
         ("verify", tmp_path / "state"),
         ("posthoc", "net", "--std", "0.07", "-o", "posthoc.safetensors"),
-        ("tune", "net", "--score", "loss", "--trials", "3", "--restart", "--exec", "echo {std}"),
+        ("tune", "net", "--score", "loss", "--trials", "3", "--restart", "--exec", "echo loss: {std}"),
     )
     assert [run(*command, url=own_daemon.url, cwd=tmp_path).returncode for command in commands] == [0, 0, 0]
     path = max((tmp_path / "state/snapshots/net/long").glob("*.safetensors"))

@@ -141,7 +141,7 @@ def score_by_emactl(episode, name, version, accuracy, lower):
         "--score",
         f"accuracy={'min' if lower else 'max'}",
     )
-    done = emactl(episode, "watch", f"{name}:ema", "--json", *options, "--exec", f"echo {accuracy!r}")
+    done = emactl(episode, "watch", f"{name}:ema", "--json", *options, "--exec", f"echo accuracy: {accuracy!r}")
     assert done.returncode == 0, done.stderr
     result = json.loads(done.stdout)
     assert result["step"] == version.step and version.has("ema", read_weights(result["file"])), (

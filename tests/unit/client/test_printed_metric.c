@@ -47,13 +47,9 @@ struct example {
 
 static const struct example CERTAIN[] = {
 	{"acc", 0.5, {"", TQDM}},
-	/* One number needs no label. */
-	{"acc", 0.9134, {"0.9134\n"}},
-	{"acc", 0.9134, {"tensor(0.9134, device='cuda:0', grad_fn=<MeanBackward0>)\n"}},
-	{"acc", 1, {"tensor(1., device='xpu:0', dtype=torch.float16)\n"}},
-	{"acc", 0.9134, {"np.float64(0.9134)\r\n"}},
-	{"acc", 0.9134, {TQDM "0.9134\n"}},
 	/* Labels. */
+	{"acc", 0.9134, {"acc: tensor(0.9134, device='cuda:0', grad_fn=<MeanBackward0>)\n"}},
+	{"acc", 1, {"acc: tensor(1., device='xpu:0', dtype=torch.float16)\n"}},
 	{"accuracy", 0.9134, {"\x1b[1mAccuracy\x1b[0m: \x1b[38;5;2m0.9134\x1b[0m\nDone in 12.3 s\n"}},
 	{"accuracy", 91.34, {"accuracy: 91,34 %\nDone in 12.3 s\n"}},
 	{"tokens", 1234567.5, {"tokens = 1,234,567.5 in 3 s\n"}},
@@ -178,6 +174,11 @@ static const struct example AMBIGUOUS[] = {
 };
 
 static const struct example UNLABELLED[] = {
+	{"acc", 0.9134, {"0.9134\n"}},
+	{"acc", 0.9134, {"tensor(0.9134, device='cuda:0', grad_fn=<MeanBackward0>)\n"}},
+	{"acc", 0.9134, {"np.float64(0.9134)\r\n"}},
+	{"acc", 0.9134, {TQDM "0.9134\n"}},
+	{"acc", 1, {TQDM "1\n"}},
 	{"acc", 0.3, {"loss: 0.3\n"}},
 	{"acc", 76.1, {"2025-01-31 12:00:01,123 INFO Top-1 is 76.1\n"}},
 	{"acc", -1.5e-5, {"result -1.5e-05"}},
@@ -247,7 +248,7 @@ START_TEST(several_values_or_a_longer_label_give_no_value)
 }
 END_TEST
 
-START_TEST(a_number_without_the_name_counts_only_if_it_stands_alone)
+START_TEST(a_number_without_the_name_is_never_taken)
 {
 	expect_none(&UNLABELLED[_i]);
 }
@@ -287,7 +288,7 @@ int main(void)
 
 	tcase_add_loop_test(all, the_value_beside_the_name_is_taken, 0, sizeof CERTAIN / sizeof CERTAIN[0]);
 	tcase_add_loop_test(all, several_values_or_a_longer_label_give_no_value, 0, sizeof AMBIGUOUS / sizeof AMBIGUOUS[0]);
-	tcase_add_loop_test(all, a_number_without_the_name_counts_only_if_it_stands_alone, 0, sizeof UNLABELLED / sizeof UNLABELLED[0]);
+	tcase_add_loop_test(all, a_number_without_the_name_is_never_taken, 0, sizeof UNLABELLED / sizeof UNLABELLED[0]);
 	tcase_add_loop_test(all, the_value_of_another_key_is_never_taken, 0, sizeof OTHER_KEYS / sizeof OTHER_KEYS[0]);
 	tcase_add_test(all, a_number_without_a_label_is_none_of_several_metrics);
 	tcase_add_test(all, any_beginning_and_any_end_of_an_output_can_be_read);

@@ -89,3 +89,23 @@ def test_other_lasting_nan_is_still_refused_whole(client, case):
             model.bias.data[0] = math.nan if case == "other tensors in turn" and step // 5 % 2 else 0
             ema.update(model)
         torch.testing.assert_close(ema.state_dict()["ema"], before)
+
+
+@pytest.mark.parametrize("guards", [None, "nonfinite=skip-tensor", "nonfinite=apply"])
+@pytest.mark.parametrize("case", ["stays NaN", "recovers"])
+def test_a_run_that_ends_with_nan_in_parameters_has_diverged(own_daemon, run, tmp_path, guards, case):
+    model = Probed()
+    with emad.torch.ModelEMA(model, 0.9, guards=guards, name="net", url=own_daemon.url) as ema:
+        for step in range(30):
+            model.probe.data += 1  # as weight decay moves a parameter that nothing uses
+            is_nan = step > 2 and (case == "stays NaN" or step < 25)
+            for parameter in (model.weight, model.bias):
+                parameter.data.fill_(math.nan if is_nan else 1)
+            ema.update(model)
+    state = "diverged" if case == "stays NaN" or guards == "nonfinite=apply" else "finished"
+    assert state in run("list", url=own_daemon.url).stdout
+    assert own_daemon.stop() == 0
+    own_daemon.start()
+    assert state in run("list", url=own_daemon.url).stdout
+    exported = run("export", "net", "-o", tmp_path / "ema.safetensors", url=own_daemon.url)
+    assert ("had NaN or infinity" in exported.stderr) == (state == "diverged")

@@ -120,3 +120,9 @@ def warn_missed(shown: Mapping[str, Any]) -> None:
             "warnings for the cause",
             DaemonWarning,
         )
+    if shown.get("nonfinite"):
+        warn(
+            f"the last update of '{shown['model']}' had NaN or infinity in parameters. Unless nonfinite=apply was set, "
+            "their EMA is that of an earlier step. The warnings in the training log name them",
+            DaemonWarning,
+        )

@@ -4,9 +4,12 @@
 #include "client/files/output_dtype.h"
 
 #include "client/connection/error.h"
+#include "proto/tensor/convert.h"
 #include "proto/util/nearest.h"
+#include "proto/util/sentence.h"
 
 #include <ctype.h>
+#include <float.h>
 #include <stdio.h>
 #include <string.h>
 
@@ -117,4 +120,20 @@ int emad_dtype_parse(const char *name, enum emad_served_dtype *ret_dtype)
 	if (code == 0)
 		code = output_dtype_parse(name, ret_dtype, &reason);
 	return error_report(code, &reason);
+}
+
+int output_dtype_check_overflow(enum dtype dtype, const uint8_t *elements, uint64_t count, const char *tensor,
+				struct reason *reason)
+{
+	const double highest = DBL_MAX;
+	const size_t bytes = dtype_bytes(dtype);
+	uint8_t overflowed[sizeof(double)];
+
+	convert_elements(DTYPE_F64, &highest, dtype, overflowed, 1);
+	for (uint64_t i = 0; i < count; i++)
+		if (memcmp(elements + i * bytes, overflowed, bytes) == 0)
+			return reason_set(reason, STATUS_ELIMIT,
+					  "a value in tensor '%.*s' is too large for %s: choose a wider dtype",
+					  sentence_name_bytes(tensor), tensor, dtype_name(dtype));
+	return 0;
 }

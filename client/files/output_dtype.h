@@ -18,3 +18,10 @@ int output_dtype_check(enum emad_served_dtype served, struct reason *reason);
 
 /* The dtype in which a tensor that is kept in one is served: integers and bools always as they are. */
 enum dtype output_dtype_kept(enum emad_served_dtype served, enum dtype kept);
+
+/*
+ * Checks elements of which some were too large for their new dtype. STATUS_ELIMIT unless all of those are negative: such
+ * values are those of an attention mask, which means the same with minus infinity.
+ */
+int output_dtype_check_overflow(enum dtype dtype, const uint8_t *elements, uint64_t count, const char *tensor,
+				struct reason *reason);

@@ -277,13 +277,11 @@ START_TEST(an_export_counts_what_is_too_large_for_its_dtype_and_names_the_first_
 	OK(emad_export(client, "export-large", NULL, path, &f16, &info));
 	ck_assert_uint_eq(info.overflow_count, 0);
 	push_value(trainer, 2, 64520 + 3 * 2, EMAD_APPLIED);
-	OK(emad_export(client, "export-large", NULL, path, &f16, &info));
-	ck_assert_uint_eq(info.overflow_count, 3 * WEIGHT_COUNT / 1000);
-	ck_assert_str_eq(info.overflow_tensor, "net.weight");
+	ck_assert_int_eq(emad_export(client, "export-large", NULL, path, &f16, &info), EMAD_ELIMIT);
+	ck_assert_ptr_nonnull(strstr(emad_error(), "net.weight"));
 	OK(emad_export(client, "export-large", NULL, path, &bf16, &info));
 	ck_assert_uint_eq(info.overflow_count, 0);
-	OK(emad_export(client, "export-large", NULL, path, &e4m3, &info));
-	ck_assert_uint_eq(info.overflow_count, WEIGHT_COUNT + BIAS_COUNT + 1);
+	ck_assert_int_eq(emad_export(client, "export-large", NULL, path, &e4m3, &info), EMAD_ELIMIT);
 	emad_trainer_close(trainer);
 }
 END_TEST

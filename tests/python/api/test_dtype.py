@@ -348,8 +348,8 @@ def test_without_a_dtype_the_file_is_the_image(opened, client, name, tmp_path):
         assert (tmp_path / "out").read_bytes() == view._image[:]
 
 
-def test_values_that_are_too_large_are_warned_of(opened, client, name, tmp_path):
-    opened({"small": torch.ones(3), "large": torch.tensor([1e5, -1e5, 1.0]), "larger": torch.tensor([1e9])})
+def test_masks_that_are_too_large_are_warned_of(opened, client, name, tmp_path):
+    opened({"small": torch.ones(3), "large": torch.tensor([-1e6, -1e5, 1.0]), "larger": torch.tensor([-1e9])})
     with pytest.warns(RuntimeWarning, match="3 values.*F16.*tensor 'large'"):
         written = client.export(name, None, tmp_path / "out", dtype="f16")
     assert (written.overflow_count, written.overflow_tensor) == (3, "large")

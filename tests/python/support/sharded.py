@@ -452,7 +452,7 @@ def saved():
         with emad.torch.ModelEMA(model, name=f"shards/saved/{make.__name__}", client=client) as ema:
             with torch.no_grad():
                 for parameter in model.parameters():
-                    parameter.mul_(1e5)
+                    parameter.abs_().mul_(-1e5)  # Only negative values, as of masks, may overflow.
             ema.update(model)
             expected = whole(ema.state_dict()["ema"])
             for dtype in (None, torch.float16):

@@ -77,7 +77,7 @@ static int text_unknown(const struct safetensors *tensors, const char *text, con
 }
 
 /* Marks the tensors that a text names or matches. Returns whether there is one. */
-static bool text_choose(const struct safetensors *tensors, const char *text, bool *chosen)
+static bool text_choose(const struct safetensors *tensors, const json_t *names, const char *text, bool *chosen)
 {
 	const struct safetensors_entry *entry = own_names_find(tensors, NULL, text);
 	bool is_any = false;
@@ -87,7 +87,9 @@ static bool text_choose(const struct safetensors *tensors, const char *text, boo
 		return true;
 	}
 	for (uint32_t i = 0; is_pattern(text) && i < tensors->entry_count; i++) {
-		if (!pattern_matches(text, tensors->entries[i].name))
+		const char *stored = tensors->entries[i].name;
+
+		if (!pattern_matches(text, stored) && !(names && pattern_matches(text, own_name_of(names, stored).text)))
 			continue;
 		chosen[i] = true;
 		is_any = true;
@@ -99,16 +101,16 @@ int selection_create(const struct safetensors *tensors, const char *const *texts
                      bool **ret_chosen, struct reason *reason)
 {
 	bool *chosen = calloc((size_t)tensors->entry_count + 1, sizeof(*chosen));
-	int code = 0;
+	json_t *names = own_names_read(tensors);
+	int code = chosen ? 0 : -ENOMEM;
 
-	if (!chosen)
-		return -ENOMEM;
 	for (size_t i = 0; i < text_count && code == 0; i++) {
 		if (!texts[i])
 			code = reason_set(reason, STATUS_EARGUMENT, "tensor %zu of %zu is NULL", i, text_count);
-		else if (!text_choose(tensors, texts[i], chosen))
+		else if (!text_choose(tensors, names, texts[i], chosen))
 			code = text_unknown(tensors, texts[i], model, reason);
 	}
+	json_decref(names);
 	if (code) {
 		free(chosen);
 		return code;

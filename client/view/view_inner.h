@@ -32,6 +32,8 @@ struct emad_view {
 	struct safetensors *tensors; /* owned; all wanted tensors and the metadata; NULL until a caller needs all */
 	struct safetensors *metadata; /* owned; the metadata without tensors, for callers that need no more; NULL until then */
 	void *found;                  /* owned; tensors that were found by name while `tensors` is NULL: a tree of struct safetensors */
+	struct json_t *own_names;     /* owned; the attribute emad.names, or JSON's null without one; NULL until it is needed */
+	struct json_t *given_names;   /* owned; the own names that callers have borrowed, by their stored ones */
 	uint64_t question_count;      /* how often the library has asked the daemon for one of them */
 };
 

@@ -7,6 +7,7 @@
 #include "client/connection/wait.h"
 #include "client/files/output_dtype.h"
 #include "client/view/view_inner.h"
+#include "proto/format/own_names.h"
 #include "proto/tensor/convert.h"
 #include "proto/util/sentence.h"
 
@@ -21,17 +22,43 @@ enum {
 	ANSWER_MS = 100,           /* a daemon that takes longer stands still, and the library reads the header itself */
 };
 
-static void view_tensor(const struct emad_view *view, const struct safetensors_entry *entry,
-                        struct emad_view_tensor *ret_tensor)
+/* Finds the model's own name for a stored one. It is borrowed until the view is closed. */
+static int own_name_lend(struct emad_view *view, const char *stored, const char **ret_name, struct reason *reason)
 {
+	if (!view->own_names) {
+		const struct safetensors *metadata;
+		const int code = view_metadata(view, &metadata, reason);
+
+		if (code)
+			return code;
+		view->own_names = own_names_read(metadata);
+		view->given_names = view->own_names ? json_object() : NULL;
+		view->own_names = view->own_names ? view->own_names : json_null();
+	}
+	if (!json_is_null(view->own_names) && !json_object_get(view->given_names, stored) &&
+	    json_object_set_new(view->given_names, stored, json_string(own_name_of(view->own_names, stored).text)))
+		return -ENOMEM;
+	*ret_name = view->given_names ? json_string_value(json_object_get(view->given_names, stored)) : stored;
+	return 0;
+}
+
+static int view_tensor(struct emad_view *view, const struct safetensors_entry *entry,
+                       struct emad_view_tensor *ret_tensor, struct reason *reason)
+{
+	const char *name;
+	const int code = own_name_lend(view, entry->name, &name, reason);
+
+	if (code)
+		return code;
 	*ret_tensor = (struct emad_view_tensor){
-		.name = entry->name,
+		.name = name,
 		.dtype = (enum emad_dtype)entry->dtype,
 		.dimension_count = entry->dimension_count,
 		.shape = entry->extents,
 		.data = view->facts.image + entry->offset,
 		.bytes = entry->bytes,
 	};
+	return 0;
 }
 
 /* Finds a tensor by its index. */
@@ -60,7 +87,7 @@ int emad_view_tensor(struct emad_view *view, uint64_t index, struct emad_view_te
 	if (code == 0)
 		code = view_entry(view, index, &entry, &reason);
 	if (code == 0)
-		view_tensor(view, entry, ret_tensor);
+		code = view_tensor(view, entry, ret_tensor, &reason);
 	return error_report(code, &reason);
 }
 
@@ -135,16 +162,19 @@ static int view_named_entry(struct emad_view *view, const char *name, const stru
                             struct reason *reason)
 {
 	int code = view->tensors ? -ENOENT : entry_find(view, name, ret_entry);
+	const char *own = name;
 
 	if (code != -ENOENT)
 		return code;
 	code = view_parse(view, reason);
 	if (code)
 		return code;
-	*ret_entry = safetensors_find(view->tensors, name);
-	return *ret_entry ? 0 : reason_set(reason, -ENOENT,
-					   "model '%s' has no tensor '%s' in this EMA",
-					   view->model, name);
+	*ret_entry = own_names_find(view->tensors, NULL, name);
+	if (*ret_entry && strcmp((*ret_entry)->name, name) != 0)
+		code = own_name_lend(view, (*ret_entry)->name, &own, reason);
+	if (code || (*ret_entry && strcmp(own, name) == 0))
+		return code;
+	return reason_set(reason, -ENOENT, "model '%s' has no tensor '%s' in this EMA", view->model, name);
 }
 
 int emad_view_find(struct emad_view *view, const char *name, struct emad_view_tensor *ret_tensor)
@@ -158,7 +188,7 @@ int emad_view_find(struct emad_view *view, const char *name, struct emad_view_te
 	if (code == 0)
 		code = view_named_entry(view, name, &entry, &reason);
 	if (code == 0)
-		view_tensor(view, entry, ret_tensor);
+		code = view_tensor(view, entry, ret_tensor, &reason);
 	return error_report(code, &reason);
 }
 

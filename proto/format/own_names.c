@@ -1,10 +1,12 @@
 /*
- * Looks each beginning of a name up in the attribute. See own_names.h, and emad/_base/own_names.py for the writer.
+ * The shortest beginning of a name that the attribute has decides. See own_names.h, and emad/_base/own_names.py for
+ * the attribute of a PyTorch model, whose wrappers are known.
  */
 #include "proto/format/own_names.h"
 
 #include "proto/util/name.h"
 
+#include <errno.h>
 #include <stdio.h>
 #include <string.h>
 
@@ -37,6 +39,116 @@ static struct own_name stored_name_of(const char *name, bool is_marked)
 	return stored;
 }
 
+static bool is_beginning(const char *name, size_t bytes)
+{
+	return bytes == 0 || name[bytes] == '\0' || name[bytes - 1] == '.';
+}
+
+static struct own_name beginning_of(const char *name, size_t bytes)
+{
+	struct own_name beginning;
+
+	snprintf(beginning.text, sizeof(beginning.text), "%.*s", (int)bytes, name);
+	return beginning;
+}
+
+/* Drops the parts of wrappers, and of the parts "module" only the first wrapper_count. */
+static struct own_name unwrapped(const char *name, size_t wrapper_count)
+{
+	struct own_name own = {""};
+	size_t used = 0;
+
+	for (const char *part = name, *dot; *part; part = dot + 1) {
+		bool is_module;
+
+		dot = strchrnul(part, '.');
+		is_module = strncmp(part, "module.", strlen("module.")) == 0;
+		if (is_module && wrapper_count > 0)
+			wrapper_count--;
+		else if (is_module || !*dot || !tensor_name_is_wrapper(part, (size_t)(dot - part)))
+			used += (size_t)snprintf(own.text + used, sizeof(own.text) - used, "%.*s",
+						 (int)(dot - part) + (*dot != '\0'), part);
+		if (!*dot)
+			break;
+	}
+	return own;
+}
+
+/* How many parts "module" all names begin with. */
+static size_t wrappers_count(const char *const *given, size_t count)
+{
+	size_t common = SIZE_MAX;
+
+	for (size_t i = 0; i < count && common > 0; i++) {
+		const struct own_name own = unwrapped(given[i], 0);
+		size_t leading = 0;
+
+		while (strncmp(own.text + leading * strlen("module."), "module.", strlen("module.")) == 0)
+			leading++;
+		common = leading < common ? leading : common;
+	}
+	return common;
+}
+
+/* Notes what each beginning of a stored name stands for in the own name; null if its tensors disagree on that. */
+static int meanings_add(json_t *meanings, const char *stored, const char *own)
+{
+	const size_t bytes = strlen(stored), own_bytes = strlen(own);
+
+	for (size_t end = 0; end <= bytes; end++) {
+		const size_t own_end = own_bytes - (bytes - end);
+		json_t *known, *meaning;
+
+		if (!is_beginning(stored, end))
+			continue;
+		known = json_object_get(meanings, beginning_of(stored, end).text);
+		meaning = own_end <= own_bytes && is_beginning(own, own_end) && strcmp(own + own_end, stored + end) == 0
+				  ? json_stringn_nocheck(own, own_end)
+				  : json_null();
+		if (meaning && known && !json_equal(known, meaning)) {
+			json_decref(meaning);
+			meaning = json_null();
+		}
+		if (json_object_set_new(meanings, beginning_of(stored, end).text, meaning))
+			return -ENOMEM;
+	}
+	return 0;
+}
+
+/* Adds the shortest beginning of a stored name that has one meaning, unless it means itself. */
+static int beginning_add(json_t *names, const json_t *meanings, const char *stored)
+{
+	for (size_t end = 0; end <= strlen(stored); end++) {
+		json_t *meaning =
+			is_beginning(stored, end) ? json_object_get(meanings, beginning_of(stored, end).text) : NULL;
+
+		if (!json_is_string(meaning))
+			continue;
+		if (json_string_length(meaning) == end)
+			return 0;
+		return json_object_set(names, beginning_of(stored, end).text, meaning) ? -ENOMEM : 0;
+	}
+	return 0;
+}
+
+int own_names_create(const char *const *given, size_t count, json_t **ret_names)
+{
+	const size_t wrapper_count = wrappers_count(given, count);
+	json_t *meanings = json_object(), *names = json_object();
+	int code = meanings && names ? 0 : -ENOMEM;
+
+	for (size_t i = 0; i < count && !code; i++)
+		code = meanings_add(meanings, stored_name_of(given[i], false).text,
+				    unwrapped(given[i], wrapper_count).text);
+	for (size_t i = 0; i < count && !code; i++)
+		code = beginning_add(names, meanings, stored_name_of(given[i], false).text);
+	if (!code)
+		*ret_names = json_object_size(names) > 0 ? json_incref(names) : NULL;
+	json_decref(names);
+	json_decref(meanings);
+	return code;
+}
+
 struct own_name own_name_of(const json_t *names, const char *stored)
 {
 	const size_t bytes = strlen(stored);
@@ -46,10 +158,9 @@ struct own_name own_name_of(const json_t *names, const char *stored)
 	for (size_t end = 0; is_stored && end <= bytes; end++) {
 		const char *begin;
 
-		if (end > 0 && end < bytes && stored[end - 1] != '.')
+		if (!is_beginning(stored, end))
 			continue;
-		snprintf(own.text, sizeof(own.text), "%.*s", (int)end, stored);
-		begin = json_string_value(json_object_get(names, own.text));
+		begin = json_string_value(json_object_get(names, beginning_of(stored, end).text));
 		if (begin) {
 			snprintf(own.text, sizeof(own.text), "%s%s", begin, stored + end);
 			return own;

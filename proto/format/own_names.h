@@ -15,6 +15,12 @@ struct own_name {
 /* Returns a new reference to the attribute of an image or a file, or NULL if it has none. */
 json_t *own_names_read(const struct safetensors *contents);
 
+/*
+ * Makes the attribute for the valid names of a state_dict. A "module" counts as a wrapper's if all names begin with it.
+ * *ret_names is NULL if the stored names are the model's own. -ENOMEM.
+ */
+int own_names_create(const char *const *given, size_t count, json_t **ret_names);
+
 /* A name that is the model's own already stays as it is. */
 struct own_name own_name_of(const json_t *names, const char *stored);
 

@@ -212,7 +212,7 @@ int tensor_name_check(const char *name, size_t bytes, struct reason *reason)
 	return 0;
 }
 
-static bool is_wrapper(const char *part, size_t bytes)
+bool tensor_name_is_wrapper(const char *part, size_t bytes)
 {
 	static const char *const wrappers[] = {"module", "_orig_mod", "_fsdp_wrapped_module",
 	                                       "_checkpoint_wrapped_module"};
@@ -233,7 +233,7 @@ size_t tensor_name_canonical(const char *name, size_t bytes, char *ret_name, siz
 	for (size_t end = 0; end <= bytes; end++) {
 		if (end < bytes && name[end] != '.')
 			continue;
-		if (!is_wrapper(name + begin, end - begin)) {
+		if (!tensor_name_is_wrapper(name + begin, end - begin)) {
 			if (!is_first)
 				ret_name[used++] = '.';
 			is_first = false;

@@ -31,6 +31,9 @@ int tensor_name_check(const char *name, size_t bytes, struct reason *reason);
  */
 size_t tensor_name_canonical(const char *name, size_t bytes, char *ret_name, size_t capacity);
 
+/* Whether a part of a name is one of those. */
+bool tensor_name_is_wrapper(const char *part, size_t bytes);
+
 /*
  * The bytes of a tensor's name without the box behind it, by which a daemon that has a part of a tensor says which one:
  * "w[4:8,0:16 of 12,16]". All of them where there is none.

@@ -5,7 +5,7 @@
 const uint64_t weight_shape[] = {3, 40000}, bias_shape[] = {BIAS_COUNT};
 
 const struct emad_tensor tensors[TENSOR_COUNT] = {
-	{.name = "module.net.weight", .dtype = EMAD_F32, .dimension_count = 2, .shape = weight_shape},
+	{.name = "_orig_mod.net.weight", .dtype = EMAD_F32, .dimension_count = 2, .shape = weight_shape},
 	{.name = "net.bias", .dtype = EMAD_F32, .dimension_count = 1, .shape = bias_shape},
 	{.name = "net.counter", .dtype = EMAD_I64, .flags = EMAD_TENSOR_BUFFER},
 	{.name = "net.scale", .dtype = EMAD_F32},

@@ -389,7 +389,7 @@ class View(Mapping):
         self._refuse_part()
         name = self._stored_name(name)
         entry = (self._found if self._entries is None else self._entries).get(name)  # type: ignore[call-overload]
-        if entry is not None or self._entries is not None or not isinstance(name, str):
+        if entry is not None or self._entries is not None or not isinstance(name, str) or "\0" in name:
             return entry
         found = CViewTensor()
         with self._lock:
@@ -398,8 +398,7 @@ class View(Mapping):
                 self._held.let_go()
             if code != -errno.ENOENT:
                 _library.check(code)
-                key, entry = self._entry_of(found)
-                self._found[key] = entry
+                self._found[name] = self._entry_of(found)[1]
         return self._found.get(name)
 
     def _memory(self, entry: _Entry) -> Any:
@@ -436,6 +435,9 @@ class View(Mapping):
             for index in range(count):
                 _library.check(self._library.emad_view_tensor(self._open_handle(), index, byref(found)))
                 name, entries[name] = self._entry_of(found)
+        if any("module." in name for name in entries):  # The library gives the model's own names.
+            names = self._json("emad.attributes", {}).get(NAMES, {})
+            return {name: entry for name, entry in self._all_entries().items() if own_name(names, name) in entries}
         return entries
 
     def _refuse_part(self) -> None:

@@ -23,7 +23,9 @@ struct download {
 	int fd;                        /* owned */
 	const struct slot_header *slot; /* owned; the first page of the segment; NULL: fd is a file */
 	uint64_t fence;
-	uint64_t offset, byte_count;
+	uint64_t offset, byte_count;   /* in the descriptor */
+	char *header;                  /* owned; is sent first */
+	size_t header_bytes;
 	uint64_t since_ms;
 	uint64_t sent_bytes;
 	bool is_cut;

@@ -48,7 +48,7 @@ struct download *http_download_make(const struct http_request *request)
 	download->slot = page;
 	download->fence = answer->fence;
 	download->offset = answer->offset;
-	download->byte_count = answer->byte_count;
+	download->byte_count = answer->byte_count - answer->body_bytes;
 	download->since_ms = http_now_ms();
 	return download;
 }
@@ -61,6 +61,7 @@ static void download_close(void *context, struct work *work)
 	if (download->slot)
 		(void)munmap((void *)(uintptr_t)download->slot, LAYOUT_PAGE_BYTES);
 	close(download->fd);
+	free(download->header);
 	free(download);
 }
 
@@ -165,6 +166,19 @@ static ssize_t slot_read(void *context, uint64_t position, char *buffer, size_t 
 	return count;
 }
 
+static ssize_t download_read(void *context, uint64_t position, char *buffer, size_t capacity)
+{
+	struct download *download = context;
+	size_t count;
+
+	if (position >= download->header_bytes)
+		return (download->slot ? slot_read : file_read)(download, position - download->header_bytes, buffer, capacity);
+	count = download->header_bytes - position < capacity ? download->header_bytes - position : capacity;
+	memcpy(buffer, download->header + position, count);
+	download->sent_bytes += count;
+	return (ssize_t)count;
+}
+
 void http_download_end(void *context)
 {
 	struct download *download = context;
@@ -206,8 +220,7 @@ struct MHD_Response *http_response_make(struct http_request *request)
 	struct MHD_Response *response;
 
 	if (answer->is_download && request->download)
-		response = MHD_create_response_from_callback(answer->byte_count, PIECE_BYTES,
-							     answer->is_file ? file_read : slot_read, request->download,
+		response = MHD_create_response_from_callback(answer->byte_count, PIECE_BYTES, download_read, request->download,
 							     http_download_end);
 	else if (answer->is_download)
 		response = MHD_create_response_from_callback(answer->byte_count, 1, nothing_read, NULL, NULL);
@@ -221,6 +234,10 @@ struct MHD_Response *http_response_make(struct http_request *request)
 	if (!answer->is_download && !answer->body && answer->code == MHD_HTTP_SERVICE_UNAVAILABLE)
 		answer->header_count = 0; /* unavailable_make has set its header */
 	/* The response owns both from here on. */
+	if (request->download) {
+		request->download->header = answer->body;
+		request->download->header_bytes = answer->body_bytes;
+	}
 	answer->body = NULL;
 	request->download = NULL;
 	for (uint32_t i = 0; i < answer->header_count; i++)

@@ -108,8 +108,10 @@ static int header_read(const struct files_place *place, int fd, const char *name
 	code = files_bytes_read(place, fd, name, header + sizeof size, bytes - sizeof size, &job->reason);
 	if (!code)
 		job->open.branch = image_branch(header + sizeof size, bytes - sizeof size);
-	if (!code && job->open.wants_parts)
-		code = layout_read(header, bytes, file_bytes, job);
+	if (!code)
+		code = job->open.wants_parts
+			       ? layout_read(header, bytes, file_bytes, job)
+			       : own_header_create(header, bytes, file_bytes, &job->open.own_header, &job->reason);
 	free(header);
 	return !code && lseek(fd, 0, SEEK_SET) < 0 ? -errno : code;
 }

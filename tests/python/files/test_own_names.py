@@ -1,5 +1,6 @@
 """Layers that are called "module" keep that name on every way out of an EMA, and only real wrappers are dropped."""
 
+import ctypes
 import random
 import sys
 from collections import OrderedDict
@@ -9,7 +10,9 @@ import emad.migrate
 import emad.torch
 import pytest
 import torch
-from emad._base import own_names
+from conftest import HTTP_SETTINGS, DaemonProcess, Web
+from emad import _library
+from emad._base import abi, own_names
 from emad._files.torch_files import map_safetensors
 from emad._models.modules import canonical_names
 from torch import nn
@@ -68,12 +71,78 @@ def test_readers_get_the_models_own_names(daemon, client, name, run, tmp_path, k
     for arguments in (["-o", "file.safetensors"], ["--like", base, "-o", "like"]):
         assert run("export", name, *arguments, cwd=tmp_path).returncode == 0
     emad.merge([tmp_path / "file.safetensors"] * 2, tmp_path / "merged.safetensors")
+    client.export(name, None, tmp_path / "once.safetensors", tied_once=True)
+    safetensors.load_model(other := MODELS[kind](), tmp_path / "once.safetensors")
+    assert_is_state(other.state_dict(), model)
     for file in ("saved.safetensors", "file.safetensors", "like/model.safetensors", "merged.safetensors"):
         assert_is_state(safetensors.load_file(tmp_path / file), model)
         assert_is_state(map_safetensors(tmp_path / file)[0], model)
         assert_is_state(emad.migrate.load(tmp_path / file).tensors, model)
     assert run("diff", name, tmp_path / "file.safetensors").returncode == 0
     assert all(run("get", name, key).returncode == 0 for key in model.state_dict())
+
+
+@pytest.mark.parametrize("kind", MODELS)
+def test_c_views_have_the_models_own_names(daemon, client, name, kind):
+    model, library, found = MODELS[kind](), _library.load(), abi.CViewTensor()
+    with emad.torch.ModelEMA(model, name=name, url=daemon.url, schedule="raw") as ema:
+        ema.update(model)
+
+    def values():
+        return list((ctypes.c_float * (found.bytes // 4)).from_address(found.data))
+
+    expected, listed = {key: one.flatten().tolist() for key, one in model.state_dict().items()}, {}
+    with client.view(name) as view:
+        for key, one in expected.items():
+            assert library.emad_view_find(view._handle, key.encode(), ctypes.byref(found)) == 0
+            assert (found.name.decode(), values()) == (key, one)
+        while library.emad_view_tensor(view._handle, len(listed), ctypes.byref(found)) == 0:
+            assert found.name.decode() not in listed
+            listed[found.name.decode()] = values()
+    assert listed == expected
+    with client.view(name, tensors=["*module.*"]) as view:
+        assert {key: view[key].flatten().tolist() for key in view} == {
+            key: one for key, one in expected.items() if "module." in key
+        }
+
+
+def test_a_download_loads_into_the_model(tmp_path):
+    process, path = DaemonProcess(tmp_path, HTTP_SETTINGS), tmp_path / "download.safetensors"
+    models = {kind: make() for kind, make in MODELS.items()}
+    models["large"] = holder(block=holder(module=nn.Linear(1024, 600)), head=linear())
+
+    def check(kind):
+        url, model = f"/v1/models/{kind}/ema.safetensors", models[kind]
+        whole = Web(process).request(url).text
+        path.write_bytes(whole)
+        assert_is_state(map_safetensors(path)[0], model)
+        assert not any(safetensors.load_model(model, path))
+        data = 8 + int.from_bytes(whole[:8], "little")
+        for first, last in ((0, 7), (9, data - 1), (data - 3, data + 5), (data, data), (data + 9, len(whole) - 1)):
+            assert Web(process).request(url, Range=f"bytes={first}-{last}").text == whole[first : last + 1]
+
+    process.start()
+    try:
+        for kind, model in models.items():
+            with emad.torch.ModelEMA(model, name=kind, url=process.url, schedule="raw") as ema:
+                ema.update(model)
+                ema.flush()
+                check(kind)
+        assert process.stop() == 0
+        process.start()
+        for kind in models:
+            check(kind)
+    finally:
+        assert process.stop() == 0
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_a_plain_trainer_keeps_random_names(client, name, seed):
+    choose = random.Random(seed)
+    names = [".".join([*choose.choices(["a", "b", "module"], k=choose.randrange(5)), "w"]) for _ in range(8)]
+    state = {key: torch.rand(2) for key in {own_names.canonical_name(key): key for key in [*names, "c"]}.values()}
+    with client.trainer(name, state, attributes={"seed": seed} if seed % 2 else None), client.view(name) as view:
+        torch.testing.assert_close(dict(view.state_dict()), state)
 
 
 @pytest.mark.parametrize("kind", ["residual", "top"])

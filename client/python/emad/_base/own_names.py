@@ -60,12 +60,3 @@ def without_wrappers(names: Iterable[str]) -> list[str]:
     while rows and all(row[1:] and row[0] == "module" for row in rows):
         rows = [row[1:] for row in rows]
     return [".".join(row) for row in rows]
-
-
-def attributes_for(names: Iterable[str]) -> dict[str, dict[str, str]]:
-    """Returns the attributes that keep the names of a state_dict."""
-    listed = list(names)
-    if not any("module" in name for name in listed):
-        return {}
-    found = as_attribute(dict(zip(map(canonical_name, listed), without_wrappers(listed))))
-    return {NAMES: found} if found else {}

@@ -32,7 +32,8 @@ class Job:
         self.ema = MAKERS[self.kind](self.model, name, **options)
 
     def update(self, value):
-        torch.nn.init.constant_(self.net.weight, value)
+        for parameter in self.net.parameters():  # A state of ema_pytorch has brought one rank other weights.
+            torch.nn.init.constant_(parameter, value)
         UPDATERS.get(self.kind, lambda ema, model: ema.update(model))(self.ema, self.model)
 
     def read(self):

@@ -22,9 +22,8 @@ class ResumeWarning(EmadWarning):
 
     - Without a loaded optimizer a new EMA starts, also from the weights of a run. An optimizer without state, such as
       plain SGD, counts as loaded only if it was given as ``optimizer=`` before its ``load_state_dict()``.
-    - If the weights are from an earlier step of a run, or only resemble it, as after saving in half precision, the EMA
-      resumes from the last stored version at or before the job's step. If there is none, a new EMA starts. So it does
-      if only the optimizer could tell the step but counts none, as SGD; pass ``updates=`` then.
+    - If the weights are from an earlier step of a run, the EMA resumes from the last stored version at or before that
+      step. If there is none, a new EMA starts. So it does if they match no step, unless ``updates=`` gives the step.
     - With weights that resemble an imported run, the EMA resumes.
     - If the model has different layers, a new EMA starts, or emad raises an error if the optimizer was loaded.
     - If an optimizer that has stepped is loaded after the constructor, and there is no EMA to resume, the new EMA

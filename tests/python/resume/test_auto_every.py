@@ -58,7 +58,7 @@ def test_a_job_resumes_by_name_between_two_copies(client, name, every, lost):
     with first.ema:
         first.ema.score(accuracy=1)  # This stores the last copy.
         first.train(lost)
-    second = Job(client, name).load(checkpoint)
+    second = Job(client, name, updates=43).load(checkpoint)
     with pytest.warns(emad.ResumeWarning, match="at step 43 with the last EMA"):
         second.train(1)
     assert second.ema.updates == 44
@@ -68,10 +68,11 @@ def test_a_job_resumes_by_name_between_two_copies(client, name, every, lost):
 
 @pytest.mark.parametrize(("options", "updates"), [({}, 1), ({"updates": 31}, 32), ({"resume": "auto"}, 29)])
 @pytest.mark.filterwarnings("ignore::emad.ResumeWarning")
-def test_a_job_whose_optimizer_counts_no_steps_resumes_between_copies_only_if_asked(client, name, options, updates):
-    first = Job(client, name, optimizer="SGD").train(31)
+@pytest.mark.parametrize("optimizer", OPTIMIZERS)
+def test_a_job_resumes_between_copies_only_if_asked(client, name, optimizer, options, updates):
+    first = Job(client, name, optimizer=optimizer).train(31)
     first.ema.close()
-    with Job(client, name, optimizer="SGD", **options).load(first.checkpoint()).train(1).ema as ema:
+    with Job(client, name, optimizer=optimizer, **options).load(first.checkpoint()).train(1).ema as ema:
         assert ema.updates == updates
 
 

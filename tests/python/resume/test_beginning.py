@@ -3,7 +3,6 @@
 import contextlib
 import copy
 import functools
-import itertools
 import logging
 import subprocess
 import sys
@@ -78,10 +77,8 @@ def test_changed_buffers_do_not_begin_an_average_anew(client, name):
 # An earlier one
 
 
-@pytest.mark.parametrize(
-    ("optimizer", "way"),  # With rounded weights only Adam's count tells the step.
-    [*itertools.product([torch.optim.Adam, torch.optim.SGD], ["weights", "updates"]), (torch.optim.Adam, "rounded")],
-)
+@pytest.mark.parametrize("optimizer", [torch.optim.Adam, torch.optim.SGD])
+@pytest.mark.parametrize("way", ["weights", "updates", "rounded"])
 @pytest.mark.parametrize("stored", [None, 3, 5])
 def test_a_training_that_went_back_has_nothing_of_the_abandoned_steps(client, name, optimizer, way, stored):
     """It goes back from step 9 to step 5. The daemon has step 9 and maybe step `stored`."""
@@ -95,7 +92,7 @@ def test_a_training_that_went_back_has_nothing_of_the_abandoned_steps(client, na
     script.end()
     if way == "rounded":
         checkpoint["model"] = {key: value.bfloat16().float() for key, value in checkpoint["model"].items()}
-    options = {"updates": 5} if way == "updates" else {}
+    options = {} if way == "weights" else {"updates": 5}
     if options:
         script = Script(client, name, optimizer=optimizer, checkpoint=checkpoint, **options)
     else:
@@ -106,23 +103,27 @@ def test_a_training_that_went_back_has_nothing_of_the_abandoned_steps(client, na
             assert same(script.average(), expected or checkpoint["model"])
         start = expected or (checkpoint["model"] if options or optimizer is torch.optim.Adam else script.average())
         weights = script.train(6, 6)["model"]
-    is_exact = stored == 5 and way != "rounded"
-    assert any(one.category is emad.ResumeWarning for one in caught) != is_exact
+    assert any(one.category is emad.ResumeWarning for one in caught) != (stored == 5)
     assert script.ema.updates == (6 if expected or options else 1)
     share = 0.5 ** (6 - stored) if expected else 0.5
     torch.testing.assert_close(script.end(), {key: share * start[key] + (1 - share) * weights[key] for key in start})
     assert 9 in [row["step"] for row in client.history(name)["archived"]]
 
 
-def test_rounded_weights_of_an_unknown_step_start_a_new_ema(client, name):
-    optimizer = functools.partial(torch.optim.SGD, momentum=0.5)
-    script = Script(client, name, optimizer=optimizer)
-    checkpoint = script.train(1, 5)
-    script.train(6, 9)
+@pytest.mark.parametrize("optimizer", [torch.optim.Adam, functools.partial(torch.optim.SGD, momentum=0.5)])
+@pytest.mark.parametrize("averaged", [range(1, 10), range(3, 10), range(5, 10), range(1, 10, 3)], ids=str)
+def test_rounded_weights_of_an_unknown_step_start_a_new_ema(client, name, optimizer, averaged):
+    """The optimizer's count of 5 is before, at or after the run's last step, which is abandoned in each case."""
+    script, checkpoints = Script(client, name, optimizer=optimizer), {}
+    for step in range(1, 10):
+        script.ema.enabled = step in averaged
+        checkpoints[step] = script.train(step, step)
+        script.ema.score(accuracy=step)
     script.end()
+    checkpoint = checkpoints[5]
     start = checkpoint["model"] = {key: value.bfloat16().float() for key, value in checkpoint["model"].items()}
     script = Script(client, name, optimizer=optimizer, checkpoint=checkpoint, loads_late=True)
-    with pytest.warns(emad.ResumeWarning, match="new EMA.*does not count its steps.*updates="):
+    with pytest.warns(emad.ResumeWarning, match="new EMA.*match no step.*updates="):
         weights = script.train(6, 6)["model"]
     assert script.ema.updates == 1
     torch.testing.assert_close(script.end(), {key: (start[key] + weights[key]) / 2 for key in start})
@@ -165,7 +166,7 @@ def test_training_that_went_back_to_a_step_that_was_left_out_is_told_what_to_do(
     script = Script(client, name, checkpoint=checkpoint, **options)
     with pytest.warns(emad.ResumeWarning):
         script.train(7, 12)
-    assert script.ema.updates == (12 if optimizer is torch.optim.Adam else 6)  # SGD counts no steps, so it starts anew
+    assert script.ema.updates == 6
     script.end()
     script = Script(client, name, checkpoint=checkpoint, updates=6, rewind="back", **options)
     script.train(7, 12)
@@ -184,7 +185,7 @@ def test_the_steps_of_an_optimizer_do_not_tell_how_far_rarer_updates_were(client
     script = Script(client, name, checkpoint=checkpoint)
     with pytest.warns(emad.ResumeWarning):
         script.train(7, 7)
-    assert script.ema.updates == 6
+    assert script.ema.updates == 1
     script.end()
     assert [row["step"] for row in client.history(name)["archived"]] == [5]
 
@@ -315,7 +316,7 @@ def test_an_average_of_a_function_of_one_s_own_goes_on_with_the_optimizer(client
 
 
 @pytest.mark.parametrize("converts", [True, False])
-def test_a_model_of_another_dtype_is_told_by_its_optimizer(client, name, caplog, converts):
+def test_a_model_of_another_dtype_goes_on_at_the_step_that_it_names(client, name, caplog, converts):
     """converts: the training goes on in bfloat16; otherwise another training begins."""
     script = Script(client, name)
     checkpoint = script.train(1, 8)
@@ -327,6 +328,8 @@ def test_a_model_of_another_dtype_is_told_by_its_optimizer(client, name, caplog,
         optimizer.load_state_dict(checkpoint["optimizer"])
     start = copy.deepcopy(model.state_dict())
     with emad.torch.ModelEMA(model, name=name, client=client, optimizer=optimizer, schedule=HALF) as ema:
+        if converts:
+            ema.updates = 8
         model(torch.randn(8, 4).bfloat16()).square().mean().backward()
         optimizer.step()
         with pytest.warns(emad.ResumeWarning) if converts else contextlib.nullcontext():
@@ -497,7 +500,7 @@ def test_weights_that_were_stored_in_another_dtype_go_on(client, name):
     checkpoint = script.train(1, 5)
     script.end()
     checkpoint["model"] = {key: value.bfloat16() for key, value in checkpoint["model"].items()}
-    script = Script(client, name, checkpoint=checkpoint)
+    script = Script(client, name, checkpoint=checkpoint, updates=5)
     with pytest.warns(emad.ResumeWarning):
         script.train(6, 6)
     assert script.ema.updates == 6

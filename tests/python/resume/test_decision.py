@@ -5,7 +5,6 @@ from dataclasses import replace
 import pytest
 from emad._ema.resume import decision as rules
 from emad._ema.resume.decision import CHECKSUM_STEPS, Action, Facts, Loaded, Match, Reason, Run, decide
-from emad._push.pace import EVERY_MAX
 
 CREATED = Run(0, is_created=True)
 NEWEST = Run(8, Match.NEWEST, 8)
@@ -69,16 +68,20 @@ TABLE = {
         (Facts("use", Run(8, Match.INITIAL)), Action.START_NEW, Reason.INITIAL_WEIGHTS, 0, 0),
     "unknown weights start a new run":
         (Facts("use", UNKNOWN, optimizer="fresh"), Action.START_NEW, Reason.OTHER_WEIGHTS, 0, 0),
-    "similar weights before the next copy take the count of the optimizer":
-        (Facts("use", ALIKE, optimizer="stepped", optimizer_steps=10, every=4),
-         Action.CONTINUE, Reason.UNKNOWN_WEIGHTS, 10, 0),
-    "similar weights with far more optimizer steps keep the count of the run":
-        (Facts("use", ALIKE, optimizer="stepped", optimizer_steps=80), Action.CONTINUE, Reason.UNKNOWN_WEIGHTS, 8, 0),
+    "similar weights with far more optimizer steps start a new run":
+        (Facts("use", ALIKE, optimizer="stepped", optimizer_steps=80), Action.START_NEW, Reason.UNKNOWN_STEP, 0, 0),
+    "an optimizer's count does not tell the step":
+        (Facts("use", ALIKE, optimizer="stepped", optimizer_steps=8), Action.START_NEW, Reason.UNKNOWN_STEP, 0, 0),
+    "earlier weights count for more than a later updates option":
+        (Facts("use", EARLIER, updates=20), Action.ROLL_BACK, Reason.EARLIER_WEIGHTS, 20, 4),
+    "earlier weights count for more than an updates option at a version":
+        (Facts("use", replace(EARLIER, versions=frozenset({4, 7})), updates=7),
+         Action.ROLL_BACK, Reason.EARLIER_WEIGHTS, 7, 4),
     "similar weights before the oldest version start a new run":
-        (Facts("use", ALIKE, optimizer="stepped", optimizer_steps=3),
-         Action.START_NEW, Reason.NO_EARLIER_VERSION, 0, 0),
+        (Facts("use", ALIKE, optimizer="stepped", assigned=3),
+         Action.START_NEW, Reason.NO_EARLIER_VERSION, 3, 0),
     "similar weights between two versions roll back to the earlier one":
-        (Facts("use", ALIKE, optimizer="stepped", optimizer_steps=7), Action.ROLL_BACK, Reason.UNKNOWN_WEIGHTS, 7, 4),
+        (Facts("use", ALIKE, optimizer="stepped", assigned=7), Action.ROLL_BACK, Reason.UNKNOWN_WEIGHTS, 7, 4),
     "weights of an archived run restore it":
         (Facts("use", UNKNOWN, (UNKNOWN, NEWEST), optimizer="stepped"), Action.BRING_BACK, Reason.ARCHIVED_RUN, 8, 0),
     "run without checksums is resumed by similar weights":
@@ -110,12 +113,11 @@ TABLE = {
     "early read with similar weights of a run with gaps keeps the reason":
         (Facts("peek", GAPS, optimizer="fresh"), Action.WAIT_NEW, Reason.SIMILAR_WEIGHTS, 0, 0),
     "similar weights of a run with gaps take no later version":
-        (Facts("use", replace(GAPS, step=12), optimizer="stepped", optimizer_steps=7, is_every_auto=True),
+        (Facts("use", replace(GAPS, step=12), optimizer="stepped", assigned=7, is_every_auto=True),
          Action.ROLL_BACK, Reason.UNKNOWN_WEIGHTS, 7, 4),
     "initial weights are no version to resume from":
         (Facts("use", replace(EARLIER, versions=frozenset({0, 6})), optimizer="stepped"),
          Action.START_NEW, Reason.NO_EARLIER_VERSION, 0, 0),
-    # With every="auto", the previous job may have copied only one step in EVERY_MAX.
     "similar weights of an unknown step start a new run":
         (Facts("use", GAPS, optimizer="stateless", is_optimizer_loaded=True),
          Action.START_NEW, Reason.UNKNOWN_STEP, 0, 0),
@@ -123,17 +125,6 @@ TABLE = {
         (Facts("use", GAPS, optimizer="stateless"), Action.START_NEW, Reason.SIMILAR_WEIGHTS, 0, 0),
     "stateless optimizer with every auto does not resume a similar run without gaps":
         (Facts("use", ALIKE, optimizer="stateless", is_every_auto=True), Action.START_NEW, Reason.OTHER_WEIGHTS, 0, 0),
-    "every auto takes a count within the largest interval":
-        (Facts("use", GAPS, optimizer="stepped", optimizer_steps=7 + EVERY_MAX, is_every_auto=True),
-         Action.CONTINUE, Reason.UNKNOWN_WEIGHTS, 7 + EVERY_MAX, 0),
-    "every auto ignores a count beyond the largest interval":
-        (Facts("use", GAPS, optimizer="stepped", optimizer_steps=8 + EVERY_MAX, is_every_auto=True),
-         Action.CONTINUE, Reason.UNKNOWN_WEIGHTS, 8, 0),
-    "every auto ignores a later count if the run has no gaps":
-        (Facts("use", ALIKE, optimizer="stepped", optimizer_steps=10, is_every_auto=True),
-         Action.CONTINUE, Reason.UNKNOWN_WEIGHTS, 8, 0),
-    "every 1 ignores a later count even if the run has gaps":
-        (Facts("use", GAPS, optimizer="stepped", optimizer_steps=10), Action.CONTINUE, Reason.UNKNOWN_WEIGHTS, 8, 0),
     "state without a count takes a later count with every auto":
         (Facts("use", replace(GAPS, values="same"), loaded=Loaded(None, None), optimizer="stepped",
                optimizer_steps=10, is_every_auto=True),
@@ -232,17 +223,14 @@ TABLE = {
     "updates option resumes a run without checksums":
         (Facts("use", Run(8, Match.UNTRACKED), updates=8), Action.CONTINUE, Reason.ASKED, 8, 0),
     "similar weights at the last step continue":
-        (Facts("use", ALIKE, optimizer="stepped", optimizer_steps=8), Action.CONTINUE, Reason.UNKNOWN_WEIGHTS, 8, 0),
+        (Facts("use", ALIKE, optimizer="stepped", assigned=8), Action.CONTINUE, Reason.UNKNOWN_WEIGHTS, 8, 0),
     "similar weights at the step of a version roll back to it":
-        (Facts("use", ALIKE, optimizer="stepped", optimizer_steps=4), Action.ROLL_BACK, Reason.UNKNOWN_WEIGHTS, 4, 4),
+        (Facts("use", ALIKE, optimizer="stepped", assigned=4), Action.ROLL_BACK, Reason.UNKNOWN_WEIGHTS, 4, 4),
     "similar weights of the last step need no version of it":
-        (Facts("use", Run(8, resembles=True), optimizer="stepped", optimizer_steps=8),
+        (Facts("use", Run(8, resembles=True), optimizer="stepped", assigned=8),
          Action.CONTINUE, Reason.UNKNOWN_WEIGHTS, 8, 0),
     "similar weights between two versions roll back to the earlier one if every step was copied":
-        (Facts("use", GAPS, optimizer="stepped", optimizer_steps=7), Action.ROLL_BACK, Reason.UNKNOWN_WEIGHTS, 7, 4),
-    "optimizer one copy ahead of the run does not set the count":
-        (Facts("use", GAPS, optimizer="stepped", optimizer_steps=12, every=4),
-         Action.CONTINUE, Reason.UNKNOWN_WEIGHTS, 8, 0),
+        (Facts("use", GAPS, optimizer="stepped", assigned=7), Action.ROLL_BACK, Reason.UNKNOWN_WEIGHTS, 7, 4),
     "state of step 0 starts a new run":
         (Facts("use", Run(8, lineage="same"), loaded=Loaded(0, 0)), Action.START_NEW, Reason.OTHER_STATE, 0, 0),
     "state without a count takes none from the run with resume never":
@@ -336,7 +324,7 @@ def test_the_archived_run_with_the_best_evidence_comes_back():
         (Facts("use", FIRST, updates=1), False, True, False),
         (Facts("use", NEWEST, optimizer="fresh"), True, True, True),
         (Facts("use", NEWEST, resume="never"), False, True, True),
-        (Facts("use", ALIKE, optimizer="stepped", optimizer_steps=8), True, False, False),
+        (Facts("use", ALIKE, optimizer="stepped", assigned=8), True, False, False),
         (Facts("use", EARLIER, loaded=BARE), True, True, False),
         (Facts("use", Run(8, match_step=5), loaded=BARE), True, False, False),
     ],

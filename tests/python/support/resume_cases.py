@@ -102,6 +102,8 @@ class Job:
         self.model = self.wrapped()
         self.optimizer = torch.optim.Adam(self.plain.parameters(), lr=0.05)
         options = {"name": name, "url": url, "timeout": WAIT_SECONDS, "optimizer": self.optimizer, "every": case.every}
+        if seed and case.way.endswith("name") and case.every != 1:  # no checksum tells the checkpoint's step
+            options["updates"] = SAVED
         if case.profiles == 2:
             options["profiles"] = {"slow": "power:std=0.1"}
         self.ema = {

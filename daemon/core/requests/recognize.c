@@ -53,6 +53,8 @@ int recognize_handle(struct call *call)
 	}
 	if (!mine->is_answered) {
 		result = seen_find(model->segments.seen, model->facts.step, sum, &step);
+		if (result == SEEN_NOT && reads_find_lost(model, sum, &step))
+			result = SEEN_EARLIER;
 		for (uint32_t r = 0; r < model->world; r++)
 			trainer_recognize(&model->ranks[r].trainer, result, step);
 		service_mark_changed(call->service, model);

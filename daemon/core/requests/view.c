@@ -12,6 +12,7 @@
 #include "daemon/core/requests/excerpt.h"
 #include "daemon/core/requests/resolve.h"
 #include "daemon/core/requests/stored.h"
+#include "daemon/core/store/read_notes.h"
 
 int call_profile(struct call *call, const struct model *model, const struct geometry *geometry, uint32_t *ret_index)
 {
@@ -169,6 +170,10 @@ int call_version(struct call *call, struct version *ret_version)
 	if (code)
 		return code;
 	code = call_profile(call, model, model_slot_geometry(model, (uint32_t)slot), &profile);
+	if (!code)
+		reads_note(model, (uint32_t)slot, profile);
+	if (model->reads.is_unwritten)
+		read_notes_settle(call->service, call->now, model);
 	*ret_version = (struct version){ .model = model, .slot = (uint32_t)slot, .profile = profile };
 	return code;
 }

@@ -28,6 +28,7 @@ bool claim_job_needs_claim(const struct store_job *job)
 	case JOB_HISTORY:
 	case JOB_RECOGNIZE:
 	case JOB_CLAIM:
+	case JOB_NOTE_READS:
 		break;
 	}
 	return false;

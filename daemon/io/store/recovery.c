@@ -8,6 +8,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/xattr.h>
 
 #include "daemon/core/store/read_policy.h"
 #include "daemon/io/store/checkpoint_directory.h"
@@ -117,6 +118,28 @@ static int place_check(const struct files_place *place, struct reason *reason)
 	return code == -ENOENT ? files_gone(place, reason) : code;
 }
 
+static const char READS[] = "user.emad.reads";
+
+int files_reads_write(const struct files_place *place, struct store_job *job)
+{
+	struct files_directory model;
+	int code = files_model_open(place, job->directory, &model, &job->reason);
+
+	if (!code && fsetxattr(model.fd, READS, &job->reads, sizeof job->reads, 0) != 0) {
+		code = -errno;
+		(void)fremovexattr(model.fd, READS); /* An outdated record would pass for a complete one. */
+	}
+	files_directory_close(place, &model);
+	return code;
+}
+
+static void reads_read(int model, struct read_record *ret_record)
+{
+	if (fgetxattr(model, READS, ret_record, sizeof *ret_record) != sizeof *ret_record ||
+	    ret_record->count > READ_COUNT_MAX)
+		*ret_record = (struct read_record){.count = 0};
+}
+
 int files_checkpoint_find(const struct files_place *place, struct store_job *job)
 {
 	struct files_names names = { NULL, 0, 0 };
@@ -132,6 +155,7 @@ int files_checkpoint_find(const struct files_place *place, struct store_job *job
 		code = code && job->find.expects_root ? place_check(place, &job->reason) : 0;
 	} else if (!code) {
 		job->find.name = *chosen;
+		reads_read(model.fd, &job->find.reads);
 		code = checkpoint_inspect(place, model.fd, job);
 	}
 	files_directory_close(place, &model);

@@ -10,7 +10,8 @@
 
 struct store_job;
 
-/* JOB_FIND, JOB_READ, JOB_QUARANTINE */
+/* JOB_FIND, JOB_READ, JOB_QUARANTINE, JOB_NOTE_READS */
 int files_checkpoint_find(const struct files_place *place, struct store_job *job);
 int files_checkpoint_read(const struct files_place *place, struct store_job *job);
 int files_checkpoint_quarantine(const struct files_place *place, struct store_job *job);
+int files_reads_write(const struct files_place *place, struct store_job *job);

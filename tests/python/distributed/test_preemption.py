@@ -386,6 +386,19 @@ def test_a_host_that_may_have_missed_a_launch_refuses_an_earlier_best(tmp_path, 
 
 
 @pytest.mark.long
+@pytest.mark.parametrize(("hosts", "parallelism"), [("a", "ddp"), ("ab", "ddp"), ("ab", "fsdp")])
+def test_a_job_that_is_killed_with_its_daemons_and_stays_on_its_hosts_keeps_its_best(tmp_path, hosts, parallelism):
+    cluster, scores = Cluster(tmp_path, "local"), {8: 0.1, 16: 0.5}
+    cluster.launch(Launch(hosts, 0, 24, parallelism, saves=(20,), scores=scores, is_killed=True))
+    cluster.launch(Launch(hosts, 20, 28, parallelism, scores={28: 0.7}))
+    for host in hosts:
+        with emad.Client(f"dir://{cluster.state_of(host, 0)}") as client:
+            manifests = sorted(cluster.state_of(host, 0).glob("**/checkpoints/run%net/*/manifest.json"))
+            assert not json.loads(manifests[-1].read_text()).get("unproven_step")
+            assert parallelism == "fsdp" or client.view(NAME, best="loss").step == 8
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("parallelism", ["fsdp", "ddp"])
 def test_a_run_on_a_shared_home_can_be_pruned_and_is_copied_unless_it_is_sharded(tmp_path, parallelism):
     cluster = Cluster(tmp_path, "home")

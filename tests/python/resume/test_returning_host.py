@@ -1,0 +1,173 @@
+"""A job loads a state that names no run. Is the host's best version in its past, or was the job elsewhere meanwhile?"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import struct
+import time
+import warnings
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import emad
+import pytest
+import torch
+from conftest import WAIT_SECONDS, DaemonProcess
+from users_script import HALF, Script
+
+NAME, BEST, LAST = "net", 4, 12
+LOSSES = {BEST: 0.1, 8: 0.5, 10: 0.6}
+
+
+def job(host: Host, checkpoint: Any = None) -> Script:
+    """Its steps are so small that a loaded EMA resembles the run's."""
+    return Script(
+        host.client, NAME, optimizer=lambda values, lr: torch.optim.Adam(values, lr / 20), checkpoint=checkpoint
+    )
+
+
+class Host:
+    def __init__(self, directory: Path) -> None:
+        directory.mkdir()
+        self.daemon, self.run = DaemonProcess(directory), directory / "state" / "checkpoints" / NAME
+        self.start()
+
+    def start(self) -> None:
+        self.daemon.start()
+        self.client = emad.Client(self.daemon.url, WAIT_SECONDS)
+
+    def end_job(self, trainer: Any, end: str) -> None:
+        """A crash loses the steps after the best one, whose score has written the last checkpoint."""
+        if end == "crashed":
+            due = time.monotonic() + WAIT_SECONDS
+            while struct.pack("Q", max(LOSSES)) not in os.getxattr(self.run, "user.emad.reads"):
+                assert time.monotonic() < due
+                time.sleep(0.01)
+            self.daemon.kill()
+        with warnings.catch_warnings(), contextlib.suppress(emad.Error):
+            warnings.simplefilter("ignore")
+            trainer.close()
+        if end == "stopped":
+            assert self.daemon.stop() == 0
+        if end != "kept":
+            self.client.close()
+            self.start()
+            assert self.client.show(NAME)["step"] == (BEST if end == "crashed" else LAST)
+
+    def best(self) -> int | None:
+        try:
+            with self.client.view(NAME, best="loss") as view:
+                return view.step
+        except emad.NoVersionError as error:
+            assert "other hosts" in str(error) and f"'{NAME}@{BEST}'" in str(error)
+            return None
+
+
+@pytest.fixture
+def host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Host]:
+    made = Host(tmp_path_factory.mktemp("h") / "a")
+    yield made
+    made.client.close()
+    made.daemon.kill()
+
+
+def weights(step: int, dtype: torch.dtype) -> dict[str, torch.Tensor]:
+    return {"w": torch.randn(300, generator=torch.Generator().manual_seed(step)).to(dtype)}
+
+
+def push_all(host: Host, schedule: str, dtype: torch.dtype, end: str) -> dict[int, torch.Tensor]:
+    trainer, saved = host.client.trainer(NAME, weights(0, dtype), profiles={"ema": schedule}), {}
+    for step in range(1, LAST + 1):
+        trainer.push(step, weights(step, dtype), wait=True)
+        if step in LOSSES:
+            with host.client.view(NAME, "ema") as view:
+                saved[step] = view.tensor("w").clone()
+                view.score(loss=LOSSES[step])
+    host.end_job(trainer, end)
+    return saved
+
+
+def restore(host: Host, schedule: str, dtype: torch.dtype, step: int, values: torch.Tensor) -> None:
+    options = {"profiles": {"ema": schedule}, "start_step": step, "rewind": "restore"}
+    with host.client.trainer(NAME, weights(step, dtype), **options) as trainer:
+        trainer.seed("ema", {"w": values}, updates=step, step=step)
+        host.client.view(NAME, "ema").close()
+        trainer.seed("ema", {"w": values}, updates=step, step=step)
+        trainer.push(step + 1, weights(step + 1, dtype), wait=True)
+
+
+@pytest.mark.parametrize("end", ["kept", "stopped", "crashed"])
+@pytest.mark.parametrize(
+    ("schedule", "dtype", "saved_as"),
+    [
+        (HALF, torch.float32, torch.float32),
+        (HALF, torch.float32, torch.float16),
+        (HALF, torch.float32, torch.bfloat16),
+        (HALF, torch.bfloat16, torch.float32),
+        (HALF, torch.float64, torch.float64),
+        ("optax:decay=0.9", torch.float32, torch.float32),
+    ],
+)
+def test_a_trainer_that_seeds_what_it_has_read_keeps_its_best(
+    host: Host, end: str, schedule: str, dtype: torch.dtype, saved_as: torch.dtype
+) -> None:
+    saved = push_all(host, schedule, dtype, end)
+    restore(host, schedule, dtype, 8, saved[8].to(saved_as).to(saved[8].dtype))
+    assert host.best() == BEST
+
+
+@pytest.mark.parametrize("end", ["kept", "stopped", "crashed"])
+@pytest.mark.parametrize("step", [6, 8, LAST, 20])
+def test_a_trainer_that_seeds_other_values_is_refused_an_earlier_best(host: Host, end: str, step: int) -> None:
+    saved = push_all(host, HALF, torch.float32, end)
+    restore(host, HALF, torch.float32, step, saved[8] * 1.0001)
+    assert host.best() is None
+    host.client.close()
+    assert host.daemon.stop() == 0
+    host.start()
+    assert host.best() is None
+
+
+def test_a_read_of_an_abandoned_step_proves_nothing(host: Host) -> None:
+    saved = push_all(host, HALF, torch.float32, "kept")
+    restore(host, HALF, torch.float32, 8, saved[8])
+    restore(host, HALF, torch.float32, 10, saved[10])
+    assert host.best() is None
+
+
+def train_all(host: Host, end: str) -> dict[int, dict[str, Any]]:
+    """Saves as YOLO does: the averaged module in half precision."""
+    script, saved = job(host), {}
+    for step in range(1, LAST + 1):
+        checkpoint = script.train(step, step)
+        if step in LOSSES:
+            script.ema.score(loss=LOSSES[step])
+            saved[step] = {**checkpoint, "ema": {key: value.half() for key, value in script.average().items()}}
+    script.ema.flush()
+    host.end_job(script.ema, end)
+    return saved
+
+
+@pytest.mark.parametrize("end", ["kept", "crashed"])
+@pytest.mark.parametrize("is_own", [True, False])
+def test_a_class_keeps_its_best_only_for_a_state_of_this_host(host: Host, end: str, is_own: bool) -> None:
+    checkpoint = train_all(host, end)[8]
+    values = {key: (value if is_own else value * 1.01).float() for key, value in checkpoint["ema"].items()}
+    script = job(host, {**checkpoint, "model": values})
+    script.ema.ema.load_state_dict(values)
+    script.ema.updates = 8
+    script.train(9, 9)
+    script.end()
+    assert host.best() == (BEST if is_own else None)
+
+
+def test_the_weights_of_a_lost_step_that_was_read_resume_by_name(host: Host) -> None:
+    checkpoint = train_all(host, "crashed")[8]
+    script = job(host, checkpoint)
+    with pytest.warns(emad.ResumeWarning, match=f"Resuming at step 8 .* from step {BEST}"):
+        script.train(9, 9)
+    assert script.ema.updates == 9
+    script.end()
+    assert host.best() == BEST

@@ -52,6 +52,29 @@ static bool sums_make(const struct model *model, uint32_t slot, uint32_t profile
 	return has_any;
 }
 
+static bool is_scored(const struct model *model, uint64_t step)
+{
+	struct score at;
+
+	for (size_t i = 0; scores_read(model->facts.scores, i, &at); i++)
+		if (at.step == step)
+			return true;
+	return false;
+}
+
+/* A script that reads the EMA at every step usually saves it after a validation, which a crash could lose. */
+static void room_make(struct model *model)
+{
+	struct read_record *record = &model->reads.record;
+	struct read_version *at = record->versions, *const last = at + --record->count;
+
+	while (at < last && at->step > model->checkpoint.step && is_scored(model, at->step))
+		at++;
+	if (record->since <= at->step)
+		record->since = at->step + 1;
+	memmove(at, at + 1, (size_t)(last - at) * sizeof *at);
+}
+
 void reads_note(struct model *model, uint32_t slot, uint32_t profile)
 {
 	struct reads *reads = &model->reads;
@@ -70,11 +93,8 @@ void reads_note(struct model *model, uint32_t slot, uint32_t profile)
 	reads->is_unwritten = true;
 	if (record->count == 0)
 		record->since = versions_newest(&model->versions)->step + 1;
-	if (record->count == READ_COUNT_MAX) {
-		if (record->since <= record->versions[0].step)
-			record->since = record->versions[0].step + 1;
-		memmove(record->versions, record->versions + 1, --record->count * sizeof version);
-	}
+	if (record->count == READ_COUNT_MAX)
+		room_make(model);
 	record->versions[record->count++] = version;
 }
 
@@ -82,16 +102,12 @@ void reads_expect_seeds(struct model *model, uint64_t step)
 {
 	struct reads *reads = &model->reads;
 	const bool is_covered = reads->record.count > 0 && reads->record.since <= step;
-	struct score at;
 
 	if (step == 0 || scores_are_empty(model->facts.scores) ||
 	    (step <= versions_newest(&model->versions)->step && !is_covered))
 		return;
 	reads->doubted_before = model->facts.unproven_step;
-	reads->doubted_step = step - 1;
-	for (size_t i = 0; scores_read(model->facts.scores, i, &at); i++)
-		if (at.step == step)
-			reads->doubted_step = step;
+	reads->doubted_step = is_scored(model, step) ? step : step - 1;
 }
 
 static bool has_sum(const struct read_record *record, uint32_t sum)

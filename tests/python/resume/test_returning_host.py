@@ -17,7 +17,7 @@ import torch
 from conftest import WAIT_SECONDS, DaemonProcess
 from users_script import HALF, Script
 
-NAME, BEST, LAST = "net", 4, 12
+NAME, BEST, LAST, READS = "net", 4, 12, "user.emad.reads"
 LOSSES = {BEST: 0.1, 8: 0.5, 10: 0.6}
 
 
@@ -38,11 +38,12 @@ class Host:
         self.daemon.start()
         self.client = emad.Client(self.daemon.url, WAIT_SECONDS)
 
-    def end_job(self, trainer: Any, end: str) -> None:
+    def end_job(self, trainer: Any, end: str, last_read: int = max(LOSSES)) -> None:
         """A crash loses the steps after the best one, whose score has written the last checkpoint."""
         if end == "crashed":
             due = time.monotonic() + WAIT_SECONDS
-            while struct.pack("Q", max(LOSSES)) not in os.getxattr(self.run, "user.emad.reads"):
+            step = struct.pack("Q", last_read)
+            while READS not in os.listxattr(self.run) or step not in os.getxattr(self.run, READS):
                 assert time.monotonic() < due
                 time.sleep(0.01)
             self.daemon.kill()
@@ -128,6 +129,19 @@ def test_a_trainer_that_seeds_other_values_is_refused_an_earlier_best(host: Host
     assert host.daemon.stop() == 0
     host.start()
     assert host.best() is None
+
+
+def test_a_read_at_every_step_does_not_displace_that_of_a_validation(host: Host) -> None:
+    trainer, saved = host.client.trainer(NAME, weights(0, torch.float32), profiles={"ema": HALF}), {}
+    for step in range(1, 201):
+        trainer.push(step, weights(step, torch.float32), wait=True)
+        with host.client.view(NAME) as view:
+            saved[step] = view.tensor("w").clone()
+            if step in LOSSES:
+                view.score(loss=LOSSES[step])
+    host.end_job(trainer, "crashed", last_read=200)
+    restore(host, HALF, torch.float32, 8, saved[8])
+    assert host.best() == BEST
 
 
 def test_a_read_of_an_abandoned_step_proves_nothing(host: Host) -> None:

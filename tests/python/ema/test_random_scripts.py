@@ -489,6 +489,13 @@ def test_scripts_that_have_failed_agree_with_the_original(client, name, class_na
     assert not fault_of(Script(class_name, True, True, [(action, 0) for action in actions.split()]), client, name)
 
 
+@pytest.mark.parametrize("class_name", CLASSES)
+@pytest.mark.parametrize("change", ["assign", "load"])
+def test_a_write_through_an_alias_survives_after_a_load_or_an_assigned_count(client, name, class_name, change):
+    actions = [("keep", 2), ("train", 0), ("save", 0), ("use_kept", 1), (change, 0), ("use_kept", 1), ("read", 0)]
+    assert not fault_of(Script(class_name, True, True, [*actions, ("train", 0), ("read", 0)]), client, name)
+
+
 def test_a_script_that_fails_is_shortened():
     script = Script("ModelEMA", True, True, [(action, 0) for action in ACTIONS])
     shortest = shortened(script, lambda one: {("save", 0), ("edit", 0)} <= set(one.actions))

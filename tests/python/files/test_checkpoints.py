@@ -462,16 +462,13 @@ def test_a_prefix_chooses_between_weights_and_average():
         assert_same(emad.migrate.load(checkpoint, key="state_dict", strip=strip).tensors, tensors)
 
 
-def test_a_teacher_beside_its_student_is_told(caplog):
+def test_a_teacher_beside_its_student_needs_a_choice(caplog):
     """Nothing says whether it is an average, or a model of its own."""
     state = {**prefixed("student.backbone.", WEIGHTS), **prefixed("teacher.backbone.", AVERAGE), "queue": torch.ones(3)}
     for source, key in (({"model": state}, "model"), (state, "")):
-        caplog.clear()
-        assert_same(emad.migrate.load(source, key=key).tensors, state)
-        assert (
-            "9 of them appear twice, as 'student.*' and 'teacher.*'" in caplog.text
-            and "strip='teacher.'" in caplog.text
-        )
+        with pytest.raises(emad.ArgumentError, match=rf"9 tensors appear twice.*strip='teacher\.'.*key='{key}\.'"):
+            emad.migrate.load(source, key=key)
+        assert_same(emad.migrate.load(source, key=f"{key}.").tensors, state)
     caplog.clear()
     assert_same(emad.migrate.load({"model": state}, key="model", strip="teacher.backbone").tensors, AVERAGE)
     assert_same(emad.migrate.load({"model": state}, "state-dict", key="model").tensors, state)

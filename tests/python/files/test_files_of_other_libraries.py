@@ -207,10 +207,8 @@ def test_of_weights_and_average_in_one_file_one_is_taken(run, client, name, tmp_
     with client.view(name) as view:
         assert {key: array.tolist() for key, array in view.state_dict().items()} == {"x.w": [2.5] * 3}
     safetensors_numpy.save_file({"student.w": np.ones(3), "teacher.w": np.ones(3)}, tmp_path / "two.safetensors")
-    assert (
-        "only those tensors, without the prefix, pass --strip teacher."
-        in run("import", name, tmp_path / "two.safetensors", "--replace").stderr
-    )
+    assert "strip='teacher.'" in run("import", name, tmp_path / "two.safetensors", "--replace", status=65).stderr
+    run("import", name, tmp_path / "two.safetensors", "--replace", "--strip", "teacher.")
     layers = {"w": np.ones(3, np.float32), "module.w": np.zeros(3, np.float32)}
     safetensors_numpy.save_file(layers, tmp_path / "layers.safetensors")
     run("import", name, tmp_path / "layers.safetensors", "--updates", 5, "--replace")
@@ -230,17 +228,23 @@ def test_of_weights_and_average_in_one_file_one_is_taken(run, client, name, tmp_
         assert "pip install" in done.stderr and "--strip" not in done.stderr
 
 
-def test_a_few_averages_beside_weights_are_named(run, name, tmp_path):
-    """Layers of a VQ-VAE, for example, have such names as well, so that all tensors are taken."""
+def test_a_few_averages_beside_weights_are_taken_only_on_request(run, client, name, tmp_path):
+    """Layers of a VQ-VAE, for example, have such names as well."""
     torch = pytest.importorskip("torch")
-    layers = {f"layer{number}.w": torch.ones(3) for number in range(12)}
+    layers = {f"layer{number}.w": torch.ones(3) for number in range(20)}
     for average in ("layer3.w_ema", "layer3.ema_w", "layer3_ema.w"):
         state = {**layers, average: torch.zeros(3)}
         torch.save(state, tmp_path / "few.pt")
         safetensors_numpy.save_file({key: value.numpy() for key, value in state.items()}, tmp_path / "few.safetensors")
         for file in ("few.pt", "few.safetensors"):
-            done = run("import", name, tmp_path / file, "--updates", 5, "--replace")
-            assert f"1 of 13 tensors have EMA names like '{average}'" in done.stderr
+            done = run("import", name, tmp_path / file, "--updates", 5, "--replace", status=65)
+            assert f"1 of 21 tensors have EMA names like '{average}'" in done.stderr and "(--key .)" in done.stderr
+            run("import", name, tmp_path / file, "--updates", 5, "--replace", "--key", ".")
+            with client.view(name) as view:
+                assert set(view) == set(state)
+    without_python = {"EMAD_PYTHON": "/nowhere/python3"}
+    assert "--key ." in run("import", name, tmp_path / file, "--replace", status=74, **without_python).stderr
+    run("import", name, tmp_path / file, "--replace", "--key", ".", **without_python)
     torch.save({**layers, "layer3.ema_size": torch.zeros(1)}, tmp_path / "few.pt")
     assert "names like" not in run("import", name, tmp_path / "few.pt", "--updates", 5, "--replace").stderr
 

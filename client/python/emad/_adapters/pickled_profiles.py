@@ -8,6 +8,7 @@ stored as a pickle, of a plain tensor with the profiles in an attribute. For all
 from __future__ import annotations
 
 import copy
+import sys
 from collections.abc import Iterable, Mapping, MutableMapping
 from typing import Any
 
@@ -15,10 +16,21 @@ import torch
 
 from .._models.loading import is_plain
 
+_STAGING = "torch.distributed._state_dict_utils"
+_as_plain: Any = torch.nn.Parameter.__torch_function__
+
 
 class _Carrier(torch.Tensor):
-    __torch_function__ = torch.nn.Parameter.__torch_function__  # Results are plain tensors.
     extras: Mapping[str, Any]
+
+    @classmethod
+    def __torch_function__(cls, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        """Results are plain tensors, except the copy that async_save() fills before PyTorch 2.9."""
+        result = _as_plain(function, types, args, kwargs or {})
+        is_copied = function is torch.Tensor.copy_ and isinstance(args[1], cls)
+        if is_copied and sys._getframe(1).f_globals.get("__name__") == _STAGING:  # noqa: SLF001
+            result.__class__, result.extras = cls, args[1].extras
+        return result
 
     def __create_write_items__(self, fqn: str, _object: Any) -> list[Any]:
         from torch.distributed.checkpoint.metadata import MetadataIndex

@@ -91,6 +91,7 @@ def main(daemon: str, path: str, count: str, dtype: str, kind: str, way: str, re
         is_diffusers = kind == "EMAModel"
         if way != "new":
             model.load_state_dict(weights)
+            optimizer.load_state_dict(optimizer.state_dict())
         if way in ("state", "module"):
             (ema.module if way == "module" else ema).load_state_dict(state)
         for _ in range(3):

@@ -343,8 +343,9 @@ int profile_change_inherit(struct model *successor, const struct host *host, str
 	}
 	histories_take(&successor->histories, &histories);
 	successor->recent = predecessor->recent;
-	if (manifest_compare(predecessor->manifest, successor->manifest, NULL) == 0)
-		successor->reads = predecessor->reads;
+	successor->reads = predecessor->reads;
+	if (manifest_compare(predecessor->manifest, successor->manifest, NULL) != 0)
+		reads_forget_values(&successor->reads);
 	old_average.memory = newest_take(predecessor, &leavings);
 	versions_hand_on(&predecessor->versions);
 	successor->old_average = old_average;

@@ -98,12 +98,28 @@ void reads_note(struct model *model, uint32_t slot, uint32_t profile)
 	record->versions[record->count++] = version;
 }
 
+void reads_forget_values(struct reads *reads)
+{
+	for (uint64_t i = 0; i < reads->record.count; i++)
+		reads->record.versions[i] = (struct read_version){.step = reads->record.versions[i].step};
+	reads->is_unwritten = true;
+	reads->doubted_step = 0;
+}
+
+static bool was_read_in_other_shards(const struct read_record *record, uint64_t step)
+{
+	for (const struct read_version *at = record->versions; at < record->versions + record->count; at++)
+		if (at->step == step && (at->sums[0] | at->sums[1] | at->sums[2]) == 0)
+			return true;
+	return false;
+}
+
 void reads_expect_seeds(struct model *model, uint64_t step)
 {
 	struct reads *reads = &model->reads;
 	const bool is_covered = reads->record.count > 0 && reads->record.since <= step;
 
-	if (step == 0 || scores_are_empty(model->facts.scores) ||
+	if (step == 0 || scores_are_empty(model->facts.scores) || was_read_in_other_shards(&reads->record, step) ||
 	    (step <= versions_newest(&model->versions)->step && !is_covered))
 		return;
 	reads->doubted_before = model->facts.unproven_step;

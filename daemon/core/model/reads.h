@@ -42,6 +42,9 @@ struct reads {
 /* Notes that a reader gets a profile of the version in a slot. */
 void reads_note(struct model *model, uint32_t slot, uint32_t profile);
 
+/* Call it when the run gets other tensors, as on another number of nodes. The step of a read is then its only proof. */
+void reads_forget_values(struct reads *reads);
+
 /* Has the seeds checked with which a trainer restores `step`, if the record can tell anything about them. */
 void reads_expect_seeds(struct model *model, uint64_t step);
 

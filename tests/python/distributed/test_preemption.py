@@ -173,6 +173,11 @@ LIVES = {
         Launch("b", 12, 24, saves=[24], scores={16: 1}, data=OTHER_DATA),
         Launch("a", 24, 32, data=OTHER_DATA),
     ],
+    "a host is added after a score whose step was lost": [
+        Launch("a", 0, 16, saves=[16], scores={8: 1}),
+        Launch("a", 16, 32, saves=[28], scores={24: 2}, is_killed=True),
+        Launch("ab", 28, 40),
+    ],
     "all hosts are replaced": [
         Launch("ab", 0, 24, saves=[12], scores={8: 2, 16: 1}, is_killed=True),
         Launch("cd", 12, 32, scores={28: 3}, data=OTHER_DATA),
@@ -185,6 +190,12 @@ LIVES = {
 @pytest.mark.parametrize("life", LIVES)
 def test_a_life_that_is_seldom_drawn(tmp_path, life, parallelism):
     play(tmp_path, "local", [replace(one, parallelism=parallelism, options=POSTHOC) for one in LIVES[life]])
+
+
+@pytest.mark.long
+def test_the_best_version_stays_on_fewer_hosts_although_the_state_names_no_run(tmp_path):
+    launches = [Launch("ab", 0, 24, saves=[20], scores={8: 1}, is_killed=True), Launch("a", 20, 32)]
+    play(tmp_path, "local", [replace(one, parallelism="fsdp") for one in launches])
 
 
 @pytest.mark.long

@@ -36,6 +36,7 @@ static bool sums_make(const struct model *model, uint32_t slot, uint32_t profile
 	const struct manifest *manifest = geometry->manifest;
 	const uint64_t most = SAMPLE_COUNT / manifest->tensor_count + 1;
 	const uint8_t *base = model_slot_memory(model, slot)->base;
+	const int64_t steps = manifest_find(manifest, SEEN_STEPS); /* is not saved */
 	bool has_any = false;
 
 	for (uint32_t t = 0; t < manifest->tensor_count; t++) {
@@ -43,7 +44,7 @@ static bool sums_make(const struct model *model, uint32_t slot, uint32_t profile
 		const uint64_t all = manifest->tensors[t].element_count, count = all < most ? all : most;
 
 		if ((at->entry != ENTRY_AVERAGE && at->entry != ENTRY_COPY) || !dtype_is_float(at->dtype) ||
-		    manifest->tensors[t].is_buffer)
+		    manifest->tensors[t].is_buffer || t == steps)
 			continue;
 		for (uint64_t i = 0; i < count; i++)
 			sums_add(ret_sums, at->dtype, base + at->offset + all / count * i * dtype_bytes(at->dtype));

@@ -193,9 +193,11 @@ def test_a_life_that_is_seldom_drawn(tmp_path, life, parallelism):
 
 
 @pytest.mark.long
-def test_the_best_version_stays_on_fewer_hosts_although_the_state_names_no_run(tmp_path):
-    launches = [Launch("ab", 0, 24, saves=[20], scores={8: 1}, is_killed=True), Launch("a", 20, 32)]
-    play(tmp_path, "local", [replace(one, parallelism="fsdp") for one in launches])
+@pytest.mark.parametrize("parallelism", ["fsdp", "hsdp"])
+@pytest.mark.parametrize("hosts", ["a", "ab", "abc"])
+def test_the_best_version_stays_with_its_hosts_although_the_state_names_no_run(tmp_path, hosts, parallelism):
+    launches = [Launch("ab", 0, 24, saves=[20], scores={8: 1, 24: 2}, is_killed=True), Launch(hosts, 20, 32)]
+    play(tmp_path, "local", [replace(one, parallelism=parallelism) for one in launches])
 
 
 @pytest.mark.long

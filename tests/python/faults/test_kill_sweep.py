@@ -188,19 +188,21 @@ def test_killed_at_a_call_of_a_checkpoint_the_acknowledged_one_is_there(training
     calls = calls_of(tmp_path / "trace")
     assert {"openat", "write", "fsync", "close", "mkdirat", "renameat", "unlinkat" if not starts else "renameat2"} <= {name for _, name in calls}
     assert len(calls) > 40
+    # Once a new run has taken the old one's place, the daemon answers while it goes on to thin the archived run.
+    names = [name for _, name in calls]
+    early = names[: names.index("renameat2") + 1] if starts else names[:-1]  # The very last call wakes the loop.
     for name, n in [*chosen(calls), ("write", 1000)]:
         what = f"{name} {n}"
         before = training.acknowledged
-        # If a kill has left the directory, the daemon does not make it again, and looks for it once instead of twice.
-        is_left = (tmp_path / "state" / "checkpoints" / "run42%net%%new").exists()
-        spared = is_left and name in ("mkdirat", "openat") and n == [call[1] for call in calls].count(name)
         with update() as after:
-            tracer = Tracer(process, "-o", "/dev/null", "-e", f"trace={name}", "-e", f"inject={name}:signal=SIGKILL:when={n}")
+            kill = "-e", f"trace={name}", "-e", f"inject={name}:signal=SIGKILL:when={n}"
+            tracer = Tracer(process, "-o", str(tmp_path / "round"), *kill)
             answered = checkpoint_is_answered(process, emactl)
             tracer.end()
             process.kill()
-        # The very last call wakes the loop, which may answer before.
-        assert not answered or n == 1000 or (name, n) == (calls[-1][1], calls.count(calls[-1])) or spared, what
+        # What earlier kills have left on disk can spare the daemon a few calls.
+        spared = len(calls_of(tmp_path / "round")) < n
+        assert not answered or n > early.count(name) or spared, what
         process.start()
         training.check([after] if answered else [before, after], what)
         training.advance()

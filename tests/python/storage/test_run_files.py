@@ -34,13 +34,13 @@ def until(condition):
         time.sleep(0.01)
 
 
-def train(client, base, steps, scores=(), seed_at=None, profiles=PROFILES, **options):
+def train(client, base, steps, scores=(), seed_at=None, profiles=PROFILES, saved=None, **options):
     """Pushes base + step at each step. Returns the report of the registration."""
     if seed_at is not None:
         options.update(start_step=seed_at, rewind="restore")
     with client.trainer("m", weights(0), profiles=profiles, **options) as trainer:
         if seed_at is not None:
-            trainer.seed("ema", weights(base + seed_at), seed_at, seed_at)
+            trainer.seed("ema", weights(saved or base + seed_at), seed_at, seed_at)
         for step in steps:
             trainer.push(step, weights(base + step), wait=True)
             if step % 2 == 0:
@@ -102,9 +102,11 @@ def test_each_archived_run_comes_back_with_its_snapshots_and_its_best_version(pr
 def test_branches_of_a_run_share_what_lies_before_the_resume(process, client):
     train(client, 100, range(1, 4), scores=[3])
     client.keep_checkpoint("m", 3)
-    train(client, 100, range(4, 9), scores=[7])
+    train(client, 100, [4])
+    saved = value(client)
+    train(client, 100, range(5, 9), scores=[7])
     first = client.history("m")["run"]
-    train(client, 200, range(5, 7), seed_at=4)
+    train(client, 200, range(5, 7), seed_at=4, saved=saved)
     history = client.history("m")
     assert history["run"]["origin"] == first["origin"] and history["run"]["id"] != first["id"]
     assert [(row["id"], row["kind"], row["step"], row["first_step"]) for row in history["archived"]] == [

@@ -172,6 +172,17 @@ void reads_follow(struct model *model)
 	record->count = count;
 }
 
+void reads_end_at(struct reads *reads, uint64_t step)
+{
+	for (struct read_version *at = reads->record.versions; at < reads->record.versions + reads->record.count;
+	     at++) {
+		if (at->step > step && at->weights != 0) {
+			at->weights = 0;
+			reads->is_unwritten = true;
+		}
+	}
+}
+
 bool reads_find_lost(const struct model *model, uint64_t sum, uint64_t *ret_step)
 {
 	const struct read_record *record = &model->reads.record;

@@ -51,5 +51,8 @@ void reads_expect_seeds(struct model *model, uint64_t step);
 /* Call it before the version in the slot that is being written is published. */
 void reads_follow(struct model *model);
 
+/* Call it when the run abandons the steps after this one, so that their weights do not pass for those of lost steps. */
+void reads_end_at(struct reads *reads, uint64_t step);
+
 /* Whether weights with this sum are of a step that a crash has lost, so that the whole run is in their past. */
 bool reads_find_lost(const struct model *model, uint64_t sum, uint64_t *ret_step);

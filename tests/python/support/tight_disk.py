@@ -61,7 +61,7 @@ class Disk:
 
     def limit_files(self, count=0):
         """Allows so many more files. As under a quota, writes then fail although df shows room."""
-        # tmpfs counts extended attributes as files. The daemon sets one in the background, and removes it if that fails.
+        # tmpfs counts extended attributes as files. The daemon sets one in the background, or else removes it.
         for _ in range(10):
             self._remove_reads()
             disk = os.statvfs(self.path)

@@ -14,12 +14,12 @@ LAYOUTS = [
     "fsdp", "fsdp_mixed", "fsdp_bfloat16", "fsdp_compiled", "hybrid", "tensor_parallel", "tensor_parallel_sharded",
     "flat_parameters", "flat_parameters_alone", "summoned", "fused", "experts", "partitioned", "stages",
     "copies_of_tensor_parallel", "checkpointed", "restored", "continued", "refused", "unregistered", "flushed", "unnamed",
-    "evaluated_in_another_layout", "saved", "written_in_a_swap", "kept_tensors",
+    "evaluated_in_another_layout", "saved", "written_in_a_swap", "kept_tensors", "statistics_in_a_swap",
 ]  # fmt: skip
 NODES_LAYOUTS = [
     "fsdp", "hybrid", "tensor_parallel_sharded", "tensor_parallel_head", "flat_parameters", "partitioned", "fused", "stages",
     "checkpointed", "restored", "refused_on_one_node", "tensors_left_out", "left_out_on_some_nodes",
-    "saved", "spread_in_another_way", "kept_tensors",
+    "saved", "spread_in_another_way", "kept_tensors", "statistics_in_a_swap",
 ]  # fmt: skip
 
 

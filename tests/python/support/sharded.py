@@ -400,6 +400,20 @@ def kept_tensors():
         assert_equal(whole(ema.state_dict()["ema"]), expected)
 
 
+def statistics_in_a_swap():
+    """A sharded EMA cannot take recomputed statistics, so it refuses their score."""
+    model = fully_shard(nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4)).to(PLACE))
+    with emad.torch.ModelEMA(model, name="shards/statistics", client=client, resume="never") as ema:
+        ema.update(model)
+        with ema.average_parameters(model), torch.no_grad():
+            model.eval()(torch.rand(8, 4).to(PLACE))
+            ema.score(loss=2)
+            model.train()(torch.rand(8, 4).to(PLACE))
+            with pytest.raises(ValueError, match="has changed inside average_parameters"):
+                ema.score(loss=1)
+        dist.barrier()
+
+
 def flat_shards_are_no_replicas():
     """Their shapes are the same on all ranks. A list of them is averaged by each rank for itself, so the ranks cannot share a name."""
     parameters, options = list(flat_parameters_alone().parameters()), {"name": "shards/no_replicas", "client": client}

@@ -143,6 +143,8 @@ def through_a_file(state):
 class Job:
     """Plays a script. Each public method is an action, which takes a random number and returns what it has seen."""
 
+    _may_have_written = False
+
     def __init__(self, script, options, first_seed=0):
         """options: None for the original, or else a function from the optimizer to the options of emad's class."""
         self._use, self._script, self._options = CLASSES[script.class_name], script, options
@@ -247,6 +249,8 @@ class Job:
         """Reads the EMA without its model, and continues with a copy."""
         if self._script.class_name == "EMA":  # which has the model
             return None
+        if self._may_have_written:
+            self._train_once(number)
         copies = through_a_file((self._model, self._optimizer))
         del self._model, self._optimizer
         gc.collect(0)
@@ -283,8 +287,13 @@ class Job:
                 (self._model, self._optimizer)[part].load_state_dict(state)
 
     def _replace_lost_parameters(self, number):
-        """torch_ema's class may refuse a write between the deletion of its model and the first update."""
-        if self._is_model_new and self._script.class_name == "ExponentialMovingAverage" and not self.count(0):
+        self._may_have_written = True
+        if self._is_model_new:
+            self._train_once(number)
+
+    def _train_once(self, number):
+        """Before its first update, torch_ema's class may refuse a write that it finds when its model is deleted."""
+        if self._script.class_name == "ExponentialMovingAverage" and not self.count(0):
             self.train(number)
 
     def _fence(self):

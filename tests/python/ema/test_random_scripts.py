@@ -143,8 +143,6 @@ def through_a_file(state):
 class Job:
     """Plays a script. Each public method is an action, which takes a random number and returns what it has seen."""
 
-    _may_have_written = False
-
     def __init__(self, script, options, first_seed=0):
         """options: None for the original, or else a function from the optimizer to the options of emad's class."""
         self._use, self._script, self._options = CLASSES[script.class_name], script, options
@@ -156,7 +154,7 @@ class Job:
             self.step(number)
             with self._for_original():
                 self._use.update(self._ema, self._model)
-        self._has_dtypes, self._is_model_new = True, False
+        self._has_dtypes = True
 
     def step(self, _):
         self._optimizer.zero_grad()
@@ -206,13 +204,11 @@ class Job:
             self.load(number)
 
     def edit(self, number):
-        self._replace_lost_parameters(number)
         with torch.no_grad():
             self._use.parameters(self._ema)[0].mul_(0.5)
 
     def edit_data(self, number):
         """Changes one value, unseen by PyTorch's version counter."""
-        self._replace_lost_parameters(number)
         tensors = self._use.tensors(self._ema)
         tensors[number % len(tensors)].data.view(-1)[0] += 0.25
 
@@ -221,7 +217,6 @@ class Job:
         self._kept = (tensor, self._use.tensors(self._ema)[0], tensor.data)[number % 3]
 
     def use_kept(self, number):
-        self._replace_lost_parameters(number)
         if self._kept is not None and number % 2:
             self._kept.detach()[0, 0] -= 0.5
         return plain(self._kept)
@@ -249,13 +244,11 @@ class Job:
         """Reads the EMA without its model, and continues with a copy."""
         if self._script.class_name == "EMA":  # which has the model
             return None
-        if self._may_have_written:
-            self._train_once(number)
         copies = through_a_file((self._model, self._optimizer))
         del self._model, self._optimizer
         gc.collect(0)
         seen = self.read(number)
-        (self._model, self._optimizer), self._is_model_new = copies, True
+        self._model, self._optimizer = copies
         return seen
 
     def weights(self):
@@ -269,7 +262,7 @@ class Job:
     def _start(self):
         torch.manual_seed(next(self._seeds))
         layers = torch.nn.Linear(4, 6), torch.nn.BatchNorm1d(6), torch.nn.Tanh(), torch.nn.Linear(6, 2)
-        self._model, self._kept, self._is_model_new = torch.nn.Sequential(*layers), None, False
+        self._model, self._kept = torch.nn.Sequential(*layers), None
         self._optimizer = torch.optim.SGD(self._model.parameters(), lr=0.1, momentum=0.9)
         # help(emad.torch) names this difference: without an optimizer, EMAModel takes the dtypes of its first step.
         self._has_dtypes = self._script.gives_optimizer or self._script.class_name != "EMAModel"
@@ -285,16 +278,6 @@ class Job:
                     self._use.load(self._ema, state)
             else:
                 (self._model, self._optimizer)[part].load_state_dict(state)
-
-    def _replace_lost_parameters(self, number):
-        self._may_have_written = True
-        if self._is_model_new:
-            self._train_once(number)
-
-    def _train_once(self, number):
-        """Before its first update, torch_ema's class may refuse a write that it finds when its model is deleted."""
-        if self._script.class_name == "ExponentialMovingAverage" and not self.count(0):
-            self.train(number)
 
     def _fence(self):
         """With non_blocking=True the guide asks for it before writes other than the optimizer's."""
@@ -409,9 +392,7 @@ def script_of(class_name, seed, is_held=False):
     actions = chance.choices(list(weights), list(weights.values()), k=chance.randint(4, 14))
     actions = [(action, chance.randrange(1000)) for action in (*actions, "read", "serve", "read", "count")]
     script = Script(class_name, chance.random() < 0.75, chance.random() < 0.8, actions, is_held)
-    # Between the deletion of its model and the next update, torch_ema's class may refuse to save what is assigned.
-    is_fixed = is_held or "delete_model" in dict(actions)
-    for action in chance.sample(["assign", "serve"], 0 if is_fixed else chance.randrange(3)):
+    for action in chance.sample(["assign", "serve"], 0 if is_held else chance.randrange(3)):
         actions.insert(chance.randrange(len(actions) - 3), (action, chance.randrange(1000)))
     return script._replace(is_non_blocking=script.gives_optimizer and chance.random() < 0.5)
 
@@ -492,6 +473,9 @@ def test_a_random_script_with_a_submodule_sees_what_it_would_with_the_original(c
         *((name, "assign save restart train read") for name in CLASSES),
         ("ExponentialMovingAverage", "delete_model edit read train read"),
         ("ExponentialMovingAverage", "save delete_model train load train read"),
+        ("ExponentialMovingAverage", "edit_data delete_model read train read"),
+        ("ExponentialMovingAverage", "delete_model edit_data save restart train read"),
+        ("ExponentialMovingAverage", "delete_model assign save restart train read"),
     ],
 )
 def test_scripts_that_have_failed_agree_with_the_original(client, name, class_name, actions):

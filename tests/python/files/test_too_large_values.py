@@ -3,6 +3,7 @@
 import shlex
 
 import emad
+import emad.torch
 import pytest
 import torch
 
@@ -55,3 +56,15 @@ def test_python_refuses_and_keeps_the_earlier_file(client, name, work, file):
     with pytest.raises(emad.LimitError, match="tensor 'w' is too large for F16"):
         client.export(name, None, work / file, dtype=torch.float16)
     assert (work / file).read_text() == "earlier"
+
+
+def test_a_loaded_state_is_refused_before_it_reaches_the_daemon(client, name, tmp_path):
+    model, work = torch.nn.Linear(1, 1), tmp_path / "work"
+    work.mkdir()
+    with emad.torch.ModelEMA(model, name=name, client=client) as ema:
+        ema.update(model)
+    with emad.torch.ModelEMA(model, name=name, client=client) as ema:
+        ema.load_state_dict({"ema": {"weight": torch.tensor([[7e4]]), "bias": torch.zeros(1)}, "updates": 5})
+        with pytest.raises(emad.LimitError, match="tensor 'weight' is too large for F16"):
+            ema.save(work / "out.safetensors", dtype=torch.float16)
+    assert not list(work.iterdir())

@@ -479,6 +479,17 @@ def saved():
                 assert written.overflow_count == sum(int(tensor.isinf().sum()) for tensor in found.values())
                 assert (written.overflow_count > 0) == (dtype is not None)
                 dist.barrier()
+            with torch.no_grad():  # Only the last rank, which does not write the file, gets such values.
+                for parameter in model.parameters() if dist.get_rank() == dist.get_world_size() - 1 else ():
+                    getattr(parameter, "to_local", parameter.detach)().fill_(1e9)
+            ema.update(model)
+            try:
+                ema.save(f"{folder[0]}/average.safetensors", dtype=torch.float16)
+            except emad.Error as error:
+                assert "is too large for F16" in str(error), error
+            dist.barrier()
+            assert_equal(load_file(f"{folder[0]}/average.safetensors"), found)
+            assert os.listdir(folder[0]) == ["average.safetensors"]
             try:
                 ema.save("/dev/null/none")
             except (emad.Error, OSError) as error:

@@ -18,7 +18,7 @@ import torch
 from .._base.safetensors import TIED, header_bytes
 from .._client import Exported
 from .._device.pieces import split
-from .._errors import ArgumentError
+from .._errors import ArgumentError, Error, LimitError, error_from
 from .._files.torch_files import create_like, is_torch_name, replace_durably, written_as_called
 from .._models.tied import as_attribute
 from .._ranks.node_boxes import (
@@ -71,6 +71,7 @@ class _Piece(NamedTuple):
     own: Parts
     """The values that this rank contributes to the piece."""
     overflow_count: int
+    refusal: Error | None
 
 
 def save(plan: Plan, views: tuple[View, View] | None, path: str | os.PathLike[str], tied_once: bool) -> Exported:
@@ -96,13 +97,14 @@ def save(plan: Plan, views: tuple[View, View] | None, path: str | os.PathLike[st
     pieces = (piece for tensor in tensors if tensor.bytes for piece in _pieces_of(tensor, plan.number, views))
     for batch in batches(pieces, lambda piece: piece.byte_count):
         overflows += [(piece.box.tensor, piece.overflow_count) for piece in batch if piece.overflow_count]
+        failure = failure or next((piece.refusal for piece in batch if piece.refusal), None)
         sent = [] if plan.is_first else [part for piece in batch for part in piece.own]
         parts: dict[str, list[tuple[NodeBox, torch.Tensor]]] = {}
         for part in plan.share(sent, lambda _: plan.is_first):
             parts.setdefault(part[0].tensor, []).append(part)
         if file is not None and failure is None:
             try:
-                for box, _, own, _ in batch:
+                for box, _, own, *_ in batch:
                     file.write(cut(box.offset, box.extent, [*own, *parts.get(box.tensor, ())]))
             except OSError as error:  # raise it later, because the other ranks keep sending
                 failure = error
@@ -111,11 +113,12 @@ def save(plan: Plan, views: tuple[View, View] | None, path: str | os.PathLike[st
             view.check()
     except Exception as error:  # noqa: BLE001  # the other ranks are waiting, and must get the error too
         failure = failure or error
-    if file is not None and failure is None:
-        failure = file.finish()
-    elif file is not None:
-        file.drop()
-    plan.raise_if_any_failed(failure, "save the EMA")
+    try:
+        plan.raise_if_any_failed(failure, "save the EMA")
+        plan.raise_if_any_failed(None if file is None else file.finish(), "save the EMA")
+    finally:
+        if file is not None:
+            file.drop()
     lost = [(name, count) for some in plan.all_gather("the overflows", overflows) for name, count in some if count]
     mine = file and file.byte_count, views and (views[0].version, views[0].decay)
     byte_count, facts = plan.all_gather("the file", mine)[0]
@@ -162,10 +165,11 @@ def save_parts(
             own = own if plan is None else plan.share(own, lambda _: plan.is_first)
             if file is not None and failure is None:
                 before = cut((0,) * len(tensor.shape), tensor.shape, own)
-                overflows[tensor.name] = _overflow_count(values := before.to(dtypes[tensor.name]), before)
                 try:
+                    values = before.to(dtypes[tensor.name])
+                    overflows[tensor.name] = _overflow_count(tensor, values, before)
                     file.write(values)
-                except OSError as error:  # raise it later, because the other ranks keep sending
+                except (OSError, LimitError) as error:  # raise it later, because the other ranks keep sending
                     failure = error
         if failure := failure or (None if file is None else file.finish()):
             raise failure
@@ -219,22 +223,31 @@ def _pieces_of(tensor: _Tensor, rank: int, views: tuple[View, View] | None) -> I
         runs = [range(count) for count in tensor.shape]
         runs[: len(index)] = [run[at if isinstance(at, slice) else slice(at, at + 1)] for run, at in zip(runs, index)]
         piece = NodeBox(tensor.name, tensor.shape, tuple(run.start for run in runs), tuple(map(len, runs)))
-        own, overflow_count = [], 0
+        own, overflow_count, refusal = [], 0, None
         for box, values, before in held:
             if shared := box.shared_with(piece.offset, piece.extent):
                 place = within(shared, box.offset)
                 own.append((NodeBox(tensor.name, tensor.shape, *shared), values[place]))
-                overflow_count += _overflow_count(values[place], before[place])
-        yield _Piece(piece, math.prod(piece.extent) * width, own, overflow_count)
+                try:
+                    overflow_count += _overflow_count(tensor, values[place], before[place])
+                except LimitError as error:  # raise it later, because the other ranks keep sending
+                    refusal = error
+        yield _Piece(piece, math.prod(piece.extent) * width, own, overflow_count, refusal)
 
 
-def _overflow_count(values: torch.Tensor, before: torch.Tensor) -> int:
-    """Counts the finite values that became infinite or were clamped in the cast to the file's dtype."""
+def _overflow_count(tensor: _Tensor, values: torch.Tensor, before: torch.Tensor) -> int:
+    """Counts the finite values that became infinite or were clamped in the cast to the file's dtype.
+
+    Raises LimitError unless all of them are negative, as in masks, which mean the same with minus infinity.
+    """
     if before.dtype == values.dtype:
         return 0
-    if values.dtype == getattr(torch, "float8_e4m3fn", None):
-        return int((before.isfinite() & (before.abs() > _E4M3_MAX)).sum())
-    return int((before.isfinite() & ~values.float().isfinite()).sum())
+    is_clamped = values.dtype == getattr(torch, "float8_e4m3fn", None)
+    lost = before.isfinite() & (before.abs() > _E4M3_MAX if is_clamped else ~values.float().isfinite())
+    if (lost & (before > 0)).any():
+        text = f"a value in tensor '{tensor.name}' is too large for {tensor.dtype}: choose a wider dtype"
+        raise error_from(LimitError.code, LimitError.name, text)
+    return int(lost.sum())
 
 
 class _File:

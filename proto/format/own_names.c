@@ -10,6 +10,11 @@
 #include <stdio.h>
 #include <string.h>
 
+enum {
+	CHARACTERS_MAX = 20000, /* a run's attributes may have 32 KiB together */
+	WILDCARDS_MAX = 3,
+};
+
 json_t *own_names_read(const struct safetensors *contents)
 {
 	const char *text = safetensors_metadata_get(contents, "emad.attributes");
@@ -50,6 +55,46 @@ static struct own_name beginning_of(const char *name, size_t bytes)
 
 	snprintf(beginning.text, sizeof(beginning.text), "%.*s", (int)bytes, name);
 	return beginning;
+}
+
+/* Returns the first part of a name from `part` on that is a number, or NULL. */
+static const char *index_find(const char *part)
+{
+	for (size_t bytes; *part; part += bytes + (part[bytes] != '\0')) {
+		bytes = strcspn(part, ".");
+		if (bytes > 0 && strspn(part, "0123456789") == bytes)
+			return part;
+	}
+	return NULL;
+}
+
+/* Puts "*" in the place of a name's first indices. */
+static struct own_name pattern_of(const char *name, size_t wildcard_count)
+{
+	struct own_name pattern;
+	size_t used = 0;
+
+	for (const char *index; wildcard_count-- > 0 && (index = index_find(name)); name = strchrnul(index, '.'))
+		used += (size_t)snprintf(pattern.text + used, sizeof(pattern.text) - used, "%.*s*", (int)(index - name),
+					 name);
+	snprintf(pattern.text + used, sizeof(pattern.text) - used, "%s", name);
+	return pattern;
+}
+
+/* Puts the first indices of a stored name back into a pattern. */
+static struct own_name pattern_fill(const struct own_name *pattern, const char *stored, size_t wildcard_count)
+{
+	struct own_name name = *pattern;
+
+	for (char *star; wildcard_count-- > 0 && (stored = index_find(stored)) && (star = strchr(name.text, '*'));) {
+		const struct own_name before = name;
+		const int bytes = (int)strcspn(stored, ".");
+
+		snprintf(star, sizeof(name.text) - (size_t)(star - name.text), "%.*s%s", bytes, stored,
+			 before.text + (star - name.text) + 1);
+		stored += bytes;
+	}
+	return name;
 }
 
 /* Drops the parts of wrappers, and of the parts "module" only the first wrapper_count. */
@@ -115,7 +160,7 @@ static int meanings_add(json_t *meanings, const char *stored, const char *own)
 	return 0;
 }
 
-/* Adds the shortest beginning of a stored name that has one meaning, unless it means itself. */
+/* Adds the shortest beginning of a stored name that has one meaning, unless it means itself. 1: there is none. */
 static int beginning_add(json_t *names, const json_t *meanings, const char *stored)
 {
 	for (size_t end = 0; end <= strlen(stored); end++) {
@@ -128,42 +173,68 @@ static int beginning_add(json_t *names, const json_t *meanings, const char *stor
 			return 0;
 		return json_object_set(names, beginning_of(stored, end).text, meaning) ? -ENOMEM : 0;
 	}
-	return 0;
+	return 1;
 }
 
-int own_names_create(const char *const *given, size_t count, json_t **ret_names)
+/* *ret_names is NULL if the wildcards make names alike that differ in the model. */
+static int mapping_create(const char *const *given, size_t count, size_t wildcard_count, json_t **ret_names)
 {
 	const size_t wrapper_count = wrappers_count(given, count);
 	json_t *meanings = json_object(), *names = json_object();
 	int code = meanings && names ? 0 : -ENOMEM;
+	bool is_ambiguous = false;
 
 	for (size_t i = 0; i < count && !code; i++)
-		code = meanings_add(meanings, stored_name_of(given[i], false).text,
-				    unwrapped(given[i], wrapper_count).text);
-	for (size_t i = 0; i < count && !code; i++)
-		code = beginning_add(names, meanings, stored_name_of(given[i], false).text);
+		code = meanings_add(meanings, pattern_of(stored_name_of(given[i], false).text, wildcard_count).text,
+				    pattern_of(unwrapped(given[i], wrapper_count).text, wildcard_count).text);
+	for (size_t i = 0; i < count && code >= 0; i++) {
+		code = beginning_add(names, meanings,
+				     pattern_of(stored_name_of(given[i], false).text, wildcard_count).text);
+		is_ambiguous |= code > 0 && wildcard_count > 0;
+	}
+	*ret_names = code >= 0 && !is_ambiguous ? json_incref(names) : NULL;
+	json_decref(names);
+	json_decref(meanings);
+	return code < 0 ? code : 0;
+}
+
+int own_names_create(const char *const *given, size_t count, json_t **ret_names)
+{
+	json_t *names = NULL, *shorter;
+	int code = mapping_create(given, count, 0, &names);
+
+	for (size_t i = 1; i <= WILDCARDS_MAX && !code && json_dumpb(names, NULL, 0, JSON_COMPACT) > CHARACTERS_MAX;
+	     i++) {
+		code = mapping_create(given, count, i, &shorter);
+		if (shorter) {
+			json_decref(names);
+			names = shorter;
+		}
+	}
 	if (!code)
 		*ret_names = json_object_size(names) > 0 ? json_incref(names) : NULL;
 	json_decref(names);
-	json_decref(meanings);
 	return code;
 }
 
 struct own_name own_name_of(const json_t *names, const char *stored)
 {
-	const size_t bytes = strlen(stored);
 	const bool is_stored = names && strcmp(stored_name_of(stored, false).text, stored) == 0;
 	struct own_name own;
 
-	for (size_t end = 0; is_stored && end <= bytes; end++) {
-		const char *begin;
+	for (size_t wildcard_count = 0; is_stored && wildcard_count <= WILDCARDS_MAX; wildcard_count++) {
+		const struct own_name pattern = pattern_of(stored, wildcard_count);
 
-		if (!is_beginning(stored, end))
-			continue;
-		begin = json_string_value(json_object_get(names, beginning_of(stored, end).text));
-		if (begin) {
-			snprintf(own.text, sizeof(own.text), "%s%s", begin, stored + end);
-			return own;
+		for (size_t end = 0, bytes = strlen(pattern.text); end <= bytes; end++) {
+			const char *begin;
+
+			if (!is_beginning(pattern.text, end))
+				continue;
+			begin = json_string_value(json_object_get(names, beginning_of(pattern.text, end).text));
+			if (begin) {
+				snprintf(own.text, sizeof(own.text), "%s%s", begin, pattern.text + end);
+				return pattern_fill(&own, stored, wildcard_count);
+			}
 		}
 	}
 	snprintf(own.text, sizeof(own.text), "%s", stored);

@@ -1,6 +1,7 @@
 /*
  * A model's own names for its tensors. The daemon drops each part "module" as a wrapper's, so a model with layers of
  * that name stores the attribute emad.names, which maps beginnings of stored names to its own: {"0.": "0.module."}.
+ * If that gets too long, a star stands for each of the first indices of a name.
  */
 #pragma once
 

@@ -159,6 +159,38 @@ def test_lists_of_parameters_and_plain_trainers_keep_the_names(daemon, client, n
             assert_is_state(view.state_dict(), model)
 
 
+def experts(blocks, count, is_residual):
+    """Each block has `count` layers, and those that `is_residual` picks are inside a layer called "module"."""
+
+    def block(number):
+        return nn.Sequential(*(holder(module=linear()) if is_residual(number, at) else linear() for at in range(count)))
+
+    return holder(encoder_with_a_long_name=nn.Sequential(*map(block, range(blocks))), head=linear())
+
+
+@pytest.mark.parametrize("way", ["class", "trainer"])
+@pytest.mark.parametrize(("blocks", "count", "every"), [(250, 4, 2), (2, 400, 1)])
+def test_hundreds_of_such_layers_keep_their_names(daemon, client, name, tmp_path, way, blocks, count, every):
+    model = experts(blocks, count, lambda _, at: at % every == 0)
+    if way == "class":
+        emad.torch.ModelEMA(model, name=name, url=daemon.url).close()
+    else:
+        client.trainer(name, model.state_dict()).close()
+    with client.view(name) as view:
+        assert_is_state(view.state_dict(), model)
+    client.export(name, None, tmp_path / "file.safetensors")
+    assert_is_state(safetensors.load_file(tmp_path / "file.safetensors"), model)
+
+
+def test_hundreds_of_such_layers_without_a_pattern_are_refused(daemon, client, name):
+    choose = random.Random(0)
+    model = experts(40, 40, lambda *_: choose.random() < 0.5)
+    with pytest.raises(emad.LimitError, match="give those layers another name"):
+        emad.torch.ModelEMA(model, name=name, url=daemon.url)
+    with pytest.raises(emad.LimitError):
+        client.trainer(name, model.state_dict())
+
+
 def test_a_wrapper_inside_the_model_is_dropped(daemon, client, name):
     inner = holder(module=linear())
     model = holder(net=nn.DataParallel(inner))
@@ -189,9 +221,13 @@ def test_an_import_keeps_the_names_and_is_continued(daemon, client, name, run, t
 
 
 @pytest.mark.parametrize("seed", range(50))
-def test_the_attribute_restores_random_names(seed):
+def test_the_attribute_restores_random_names(seed, monkeypatch):
     choose = random.Random(seed)
     names = {".".join([*choose.choices(["a", "b", "module"], k=choose.randrange(4)), "weight"]) for _ in range(8)}
     own = {stored: name for name, stored in canonical_names(sorted(names)).items()}
     attribute = own_names.as_attribute(own)
     assert {stored: own_names.own_name(attribute, stored) for stored in own} == own
+    many = {f"{at}.x{at % 2}.{at}.{stored}": f"{at}.x{at % 2}.{at}.{own[stored]}" for stored in own for at in range(9)}
+    monkeypatch.setattr(own_names, "_CHARACTERS_MAX", 2 * sum(len(f"*.x0.*.{one}") for one in (*own, *own.values())))
+    attribute = own_names.as_attribute(many)
+    assert {stored: own_names.own_name(attribute, stored) for stored in many} == many

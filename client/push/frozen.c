@@ -3,9 +3,12 @@
  */
 #include "client/push/frozen.h"
 
+#include "client/memory/page_watch.h"
+
 #include <errno.h>
 #include <stdlib.h>
 #include <string.h>
+#include <unistd.h>
 
 enum {
 	WINDOW_COUNT = 8, /* in each piece */
@@ -21,6 +24,7 @@ int frozen_set(struct frozen *frozen, const struct fill *fill, const uint64_t *v
 		frozen->pieces = calloc(capacity + 1, sizeof(frozen->pieces[0]));
 		if (!frozen->pieces)
 			return -ENOMEM;
+		page_watch_begin();
 		for (uint32_t i = 0; i < fill->place_count && frozen->count < capacity; i++)
 			if (fill->places[i].bytes >= FROZEN_BYTES_MIN)
 				frozen->pieces[frozen->count++].index = i;
@@ -35,6 +39,8 @@ int frozen_set(struct frozen *frozen, const struct fill *fill, const uint64_t *v
 
 void frozen_finish(struct frozen *frozen)
 {
+	if (frozen->pieces)
+		page_watch_end();
 	free(frozen->pieces);
 	*frozen = (struct frozen){0};
 }
@@ -53,15 +59,23 @@ static bool windows_differ(const uint8_t *values, const uint8_t *copy, uint64_t 
 	return false;
 }
 
-static bool piece_differs(const struct frozen *frozen, const struct frozen_piece *piece, const struct fill *fill,
-			  const void *values, const uint8_t *stage)
+/* copy: the piece in the stage, or NULL if the stage lacks it. The piece is watched from now on in either case. */
+static bool piece_differs(const struct frozen *frozen, struct frozen_piece *piece, const struct fill *fill,
+			  const uint8_t *values, const uint8_t *copy)
 {
-	const struct fill_place *place = &fill->places[piece->index];
+	const uint64_t bytes = fill->places[piece->index].bytes, page_bytes = (uint64_t)getpagesize();
+	/* The first and the last page hold other things too. */
+	const uint64_t begin = -(uintptr_t)values % page_bytes,
+		       end = bytes - ((uintptr_t)values + bytes) % page_bytes;
+	const bool is_untouched = begin + page_bytes <= bytes &&
+				  page_watch_is_untouched(values + begin, end - begin, &piece->mark);
 
-	if (piece->data != values)
-		return memcmp(values, stage + place->offset, place->bytes) != 0;
-	return windows_differ(values, stage + place->offset, place->bytes, frozen->turn,
-			      fill->stage_bytes / COMPARED_BYTES + 1);
+	if (!copy)
+		return false;
+	if (!is_untouched || piece->data != values)
+		return memcmp(values, copy, bytes) != 0;
+	return memcmp(values, copy, begin) != 0 || memcmp(values + end, copy + end, bytes - end) != 0 ||
+	       windows_differ(values, copy, bytes, frozen->turn, fill->stage_bytes / COMPARED_BYTES + 1);
 }
 
 bool frozen_prepare(struct frozen *frozen, struct fill *fill, const void *const *data, const uint8_t *stage,
@@ -76,8 +90,8 @@ bool frozen_prepare(struct frozen *frozen, struct fill *fill, const void *const 
 
 		if (piece->version == 0 || piece->has_changed)
 			continue;
-		piece->has_changed =
-			frozen_note_has(note, i) && piece_differs(frozen, piece, fill, data[piece->index], stage);
+		piece->has_changed = piece_differs(frozen, piece, fill, data[piece->index],
+						   frozen_note_has(note, i) ? stage + fill->places[piece->index].offset : NULL);
 		piece->data = data[piece->index];
 		if (!piece->has_changed)
 			bits[i / 8] |= (uint8_t)(1U << i % 8);

@@ -1,9 +1,10 @@
 /*
  * Fills a stage without copying the frozen weights that it has already (proto/wire/frozen.h).
  *
- * The program says which pieces are frozen, and when it may have written to one; that piece is then compared whole.
- * PyTorch does not know of writes through .data, so each push also compares a few windows of every piece, which move on
- * until they have covered it. A piece that has changed is copied in every push from then on.
+ * The program says which pieces are frozen. One is compared whole if the program or the kernel (page_watch.h) says that it may
+ * have been written, as PyTorch does not know of writes through .data. Neither knows what devices and other processes write, so
+ * each push also compares a few windows of every piece, which move on until they have covered it. A piece that has changed is
+ * copied in every push from then on.
  *
  * Used by one thread at a time.
  */
@@ -21,6 +22,7 @@ struct frozen_piece {
 	uint64_t version; /* as for emad_freeze */
 	const void
 		*data; /* where it was last compared whole or copied; only compared. NULL: it may have changed since */
+	uint64_t mark; /* for page_watch_is_untouched */
 	bool has_changed;
 };
 

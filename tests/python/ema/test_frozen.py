@@ -3,7 +3,9 @@
 import contextlib
 import copy
 import ctypes
+import os
 import re
+import resource
 from pathlib import Path
 
 import emad.torch
@@ -47,6 +49,11 @@ def replace_in_stages(old, new):
     return count
 
 
+def watches_pages():
+    """Whether the kernel has granted libemad a userfaultfd."""
+    return any("userfaultfd" in os.path.realpath(path) for path in Path("/proc/self/fd").iterdir())
+
+
 CLASSES = {
     "ModelEMA": lambda model, **options: emad.torch.ModelEMA(model, **options),
     "ModelEmaV3": lambda model, **options: emad.torch.ModelEmaV3(model, **options),
@@ -75,6 +82,8 @@ def test_an_update_does_not_touch_frozen_weights(client, name, kind):
         }.get(kind, lambda: ema.update(model))
         for step in range(12):
             if step == 6:
+                if kind != "trained" and not watches_pages():
+                    pytest.skip("this kernel does not tell which pages were written")
                 assert replace_in_stages(12345, -54321) > 0
             model["head"].weight.data += 1
             update()
@@ -161,24 +170,66 @@ def test_the_ema_is_that_of_the_original(client, name, first_change, non_blockin
                     torch.testing.assert_close(ours[key], theirs[key], msg=f"{key} at step {step}")
 
 
-def test_a_single_element_written_through_data_is_found_in_time(client, name):
-    model = make_model(rows=9000)
+UNCOUNTED = {
+    "a row": lambda weight, held: weight.data[4321].add_(1),
+    "the first element": lambda weight, held: weight.data[0, :1].add_(1),
+    "the last element": lambda weight, held: weight.data[-1, -1:].add_(1),
+    "a copy with one new row": lambda weight, held: weight.data.copy_(weight.index_fill(0, torch.tensor(4321), 7)),
+    "a view's data": lambda weight, held: weight[4321].data.zero_(),
+    "an array from before": lambda weight, held: held[4321].fill(3),
+}
+
+
+@pytest.mark.parametrize("write", UNCOUNTED)
+def test_a_write_that_pytorch_does_not_count_is_averaged_at_once(client, name, write):
+    """There are two EMAs, because the first must not hide the write from the second."""
+    model = make_model(rows=20_000)
+    weight, theirs = model["second"].weight, swa_utils.AveragedModel(model, **AVERAGE)
+    held = weight.numpy()
+    with contextlib.ExitStack() as stack:
+        emas = [emad.torch.AveragedModel(model, client=client, name=name + end, **AVERAGE) for end in "ab"]
+        for ema in emas:
+            stack.enter_context(ema)
+        for step in range(10):
+            if step == 7:
+                UNCOUNTED[write](weight, held)
+            for ema in (*emas, theirs):
+                ema.update_parameters(model)
+            for ema in emas:
+                ema.flush()
+        for ema in emas:
+            torch.testing.assert_close(ema.module["second"].weight, theirs.module["second"].weight)
+
+
+def test_a_write_is_averaged_at_once_where_the_kernel_does_not_watch_pages(client, name):
+    """The process may open no more files when the first frozen weights come."""
+    model = make_model(rows=20_000).requires_grad_()
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     with emad.torch.ModelEMA(model, schedule="constant:decay=0", client=client, name=name) as ema:
-        for step in range(20):
-            if step == 4:
-                model["second"].weight.data[-1, -1] += 1
-            ema.update(model)
+        for step in range(10):
+            if step == 3:
+                model.requires_grad_(False)
+                resource.setrlimit(resource.RLIMIT_NOFILE, (0, limits[1]))
+            model["second"].weight.data[4321] += step == 9
+            try:
+                ema.update(model)
+            finally:
+                resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+            ema.flush()
         assert torch.equal(ema.ema["second"].weight, model["second"].weight)
 
 
-def test_a_single_element_written_after_a_fence_is_found_at_once(client, name):
-    model = make_model(rows=9000)
+def test_a_write_by_another_process_is_found_in_time(client, name):
+    model = make_model(rows=9000).share_memory()
+    values = model["second"].weight.numpy()
     with emad.torch.ModelEMA(model, schedule="constant:decay=0", client=client, name=name) as ema:
-        for _ in range(4):
+        for step in range(20):
+            if step == 6:
+                if (child := os.fork()) == 0:
+                    values[4321, 0] += 1
+                    os._exit(0)
+                os.waitpid(child, 0)
             ema.update(model)
-        ema.fence()
-        model["second"].weight.data[-1, -1] += 1
-        ema.update(model)
         assert torch.equal(ema.ema["second"].weight, model["second"].weight)
 
 

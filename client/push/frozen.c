@@ -4,6 +4,8 @@
 #include "client/push/frozen.h"
 
 #include "client/memory/page_watch.h"
+#include "proto/schedule/profile.h"
+#include "proto/tensor/weights_sum.h"
 
 #include <errno.h>
 #include <stdlib.h>
@@ -16,19 +18,26 @@ enum {
 	COMPARED_BYTES = 512 * 1024, /* in one push, in all windows together */
 };
 
+static bool pieces_make(struct frozen *frozen, const struct fill *fill)
+{
+	const uint32_t capacity = fill->place_count < FROZEN_COUNT_MAX ? fill->place_count : FROZEN_COUNT_MAX;
+
+	if (frozen->pieces)
+		return true;
+	frozen->pieces = calloc(capacity + 1, sizeof(frozen->pieces[0]));
+	for (uint32_t i = 0; frozen->pieces && i < fill->place_count && frozen->count < capacity; i++)
+		if (fill->places[i].bytes >= FROZEN_BYTES_MIN)
+			frozen->pieces[frozen->count++].index = i;
+	return frozen->pieces != NULL;
+}
+
 int frozen_set(struct frozen *frozen, const struct fill *fill, const uint64_t *versions)
 {
-	if (!frozen->pieces) {
-		const uint32_t capacity = fill->place_count < FROZEN_COUNT_MAX ? fill->place_count : FROZEN_COUNT_MAX;
-
-		frozen->pieces = calloc(capacity + 1, sizeof(frozen->pieces[0]));
-		if (!frozen->pieces)
-			return -ENOMEM;
+	if (!pieces_make(frozen, fill))
+		return -ENOMEM;
+	if (!frozen->is_watching)
 		page_watch_begin();
-		for (uint32_t i = 0; i < fill->place_count && frozen->count < capacity; i++)
-			if (fill->places[i].bytes >= FROZEN_BYTES_MIN)
-				frozen->pieces[frozen->count++].index = i;
-	}
+	frozen->is_watching = true;
 	for (struct frozen_piece *piece = frozen->pieces; piece < frozen->pieces + frozen->count; piece++) {
 		if (piece->version != versions[piece->index])
 			piece->data = NULL;
@@ -39,10 +48,43 @@ int frozen_set(struct frozen *frozen, const struct fill *fill, const uint64_t *v
 
 void frozen_finish(struct frozen *frozen)
 {
-	if (frozen->pieces)
+	if (frozen->is_watching)
 		page_watch_end();
 	free(frozen->pieces);
 	*frozen = (struct frozen){0};
+}
+
+void frozen_drop(struct frozen *frozen, const struct fill *fill, const struct registration *registration, uint32_t offered)
+{
+	const struct manifest *manifest = registration->manifest;
+	const uint32_t count = registration->profile_count;
+	struct profile *profiles;
+	bool agrees;
+
+	if (offered == frozen->offered)
+		return;
+	profiles = calloc(count + 1, sizeof(*profiles));
+	agrees = offered != 0 && profiles && pieces_make(frozen, fill);
+	for (uint32_t p = 0; agrees && p < count; p++)
+		agrees = profile_parse(registration->profiles[p], strlen(registration->profiles[p]), &profiles[p], NULL) == 0;
+	/* Somebody else may have set the run's profiles. */
+	agrees = agrees && profiles_dropped(profiles, count, manifest) == offered;
+	for (struct frozen_piece *piece = frozen->pieces; frozen->pieces && piece < frozen->pieces + frozen->count; piece++)
+		piece->is_dropped =
+			agrees && profiles_drop(profiles, count, &manifest->tensors[manifest->pieces[piece->index].tensor]);
+	frozen->offered = offered;
+	frozen->dropped = agrees ? offered : 0;
+	free(profiles);
+}
+
+void frozen_sample(const struct frozen *frozen, const struct manifest *manifest, const void *const *data, uint8_t *stage,
+		   struct frozen_note *note)
+{
+	for (const struct frozen_piece *piece = frozen->pieces; piece < frozen->pieces + frozen->count; piece++)
+		if (piece->is_dropped)
+			weights_sum_copy(manifest, piece->index, data[piece->index],
+					 stage + manifest->pieces[piece->index].stage_offset);
+	note->dropped = frozen->dropped;
 }
 
 /* Compares the windows of this turn. They cover the piece in turn_count turns. */
@@ -88,7 +130,7 @@ bool frozen_prepare(struct frozen *frozen, struct fill *fill, const void *const 
 	for (uint32_t i = 0; i < frozen->count; i++) {
 		struct frozen_piece *piece = &frozen->pieces[i];
 
-		if (piece->version == 0 || piece->has_changed)
+		if (piece->version == 0 || piece->has_changed || piece->is_dropped)
 			continue;
 		piece->has_changed = piece_differs(frozen, piece, fill, data[piece->index],
 						   frozen_note_has(note, i) ? stage + fill->places[piece->index].offset : NULL);
@@ -102,7 +144,7 @@ bool frozen_prepare(struct frozen *frozen, struct fill *fill, const void *const 
 		note->checksum = 0;
 	memcpy(note->bits, bits, sizeof(bits));
 	for (uint32_t i = 0; i < frozen->count; i++)
-		fill_leave_out(fill, frozen->pieces[i].index, frozen_note_has(note, i));
+		fill_leave_out(fill, frozen->pieces[i].index, frozen_note_has(note, i) || frozen->pieces[i].is_dropped);
 	return is_current;
 }
 

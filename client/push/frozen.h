@@ -6,6 +6,8 @@
  * each push also compares a few windows of every piece, which move on until they have covered it. A piece that has changed is
  * copied in every push from then on.
  *
+ * Pieces that all profiles drop are left out too, frozen or not.
+ *
  * Used by one thread at a time.
  */
 #pragma once
@@ -14,6 +16,7 @@
 #include <stdint.h>
 
 #include "client/push/fill.h"
+#include "client/push/registration.h"
 #include "proto/wire/frozen.h"
 
 /* A piece that has a bit in a frozen_note. */
@@ -24,11 +27,14 @@ struct frozen_piece {
 		*data; /* where it was last compared whole or copied; only compared. NULL: it may have changed since */
 	uint64_t mark; /* for page_watch_is_untouched */
 	bool has_changed;
+	bool is_dropped;
 };
 
 struct frozen {
 	uint32_t count;
-	struct frozen_piece *pieces;     /* owned; NULL until frozen_set */
+	struct frozen_piece *pieces;     /* owned; NULL until one is frozen or dropped */
+	bool is_watching;                /* since the first frozen_set */
+	uint32_t offered, dropped;       /* the stage_header's `dropped`, and that if the trainer agrees, or else 0 */
 	uint64_t checksum;               /* of the stage that was last filled whole */
 	uint64_t turn;                   /* counts the pushes, and moves the windows */
 	uint64_t taken[STAGE_COUNT_MAX]; /* by stage: its note's checksum when emad_stage_take has handed it out */
@@ -37,6 +43,13 @@ struct frozen {
 /* versions: one for each piece of `fill`. -ENOMEM. */
 int frozen_set(struct frozen *frozen, const struct fill *fill, const uint64_t *versions);
 void frozen_finish(struct frozen *frozen);
+
+/* Takes the stage_header's `dropped`, before frozen_prepare. */
+void frozen_drop(struct frozen *frozen, const struct fill *fill, const struct registration *registration, uint32_t offered);
+
+/* Copies what the stage needs of the dropped pieces, and notes that it lacks the rest. */
+void frozen_sample(const struct frozen *frozen, const struct manifest *manifest, const void *const *data, uint8_t *stage,
+		   struct frozen_note *note);
 
 /*
  * Has `fill` leave out what the stage has, and returns whether that is anything. Writes the bits of the stage's note.

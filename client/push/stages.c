@@ -125,7 +125,7 @@ int stage_map_init(struct stage_map *map, int fd, const struct manifest *manifes
 void stage_map_thaw(const struct stage_map *map, uint32_t stage)
 {
 	if (map->is_shared)
-		frozen_note_of(map->bytes, stage)->checksum = 0;
+		*frozen_note_of(map->bytes, stage) = (struct frozen_note){0};
 }
 
 uint64_t stages_note(struct stages *stages, uint64_t number, uint32_t stage, const struct frozen_note *note)

@@ -12,6 +12,7 @@
 #include "proto/util/nearest.h"
 #include "proto/util/number.h"
 #include "proto/util/typed.h"
+#include "proto/wire/frozen.h"
 
 #include <assert.h>
 #include <stdio.h>
@@ -509,6 +510,24 @@ bool profiles_treat_alike(const struct profile *a, const struct profile *b, uint
 				return false;
 	}
 	return true;
+}
+
+bool profiles_drop(const struct profile *profiles, uint32_t count, const struct tensor *tensor)
+{
+	for (uint32_t p = 0; p < count; p++)
+		if (profile_choose(&profiles[p], tensor).entry != ENTRY_DROP)
+			return false;
+	return count > 0;
+}
+
+uint32_t profiles_dropped(const struct profile *profiles, uint32_t count, const struct manifest *manifest)
+{
+	uint64_t sum = 0;
+
+	for (const struct tensor *tensor = manifest->tensors; tensor < manifest->tensors + manifest->tensor_count; tensor++)
+		if (tensor->element_count * dtype_bytes(tensor->dtype) >= FROZEN_BYTES_MIN && profiles_drop(profiles, count, tensor))
+			sum += layout_checksum(tensor->name, strlen(tensor->name));
+	return sum ? (uint32_t)sum | 1 : 0;
 }
 
 bool profile_is_posthoc(const char *name)

@@ -65,6 +65,12 @@ struct schedule profile_schedule(const struct profile *profile, int32_t rule);
 /* Whether as many profiles have the same names and schedules, and rules that come to the same for each of these tensors. */
 bool profiles_treat_alike(const struct profile *a, const struct profile *b, uint32_t count, const struct manifest *manifest);
 
+/* Whether all profiles drop a tensor. */
+bool profiles_drop(const struct profile *profiles, uint32_t count, const struct tensor *tensor);
+
+/* A checksum of the tensors of at least FROZEN_BYTES_MIN that all profiles drop, in any order; 0: there are none. */
+uint32_t profiles_dropped(const struct profile *profiles, uint32_t count, const struct manifest *manifest);
+
 /* Whether a profile has one of the names that posthoc= gives to its profiles. */
 bool profile_is_posthoc(const char *name);
 

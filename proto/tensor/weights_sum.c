@@ -121,6 +121,41 @@ uint32_t weights_sum_terms(const struct manifest *manifest, uint32_t index, uint
 	return count;
 }
 
+/* Where a piece has an element of its tensor; UINT64_MAX: nowhere. */
+static uint64_t place_of(const struct tensor *tensor, const struct piece *piece, uint64_t index)
+{
+	uint64_t place = 0, stride = 1;
+
+	for (uint32_t d = tensor->dimension_count; d-- > 0;) {
+		const uint64_t at = index % tensor->extents[d] - piece->offsets[d];
+
+		if (at >= piece->extents[d])
+			return UINT64_MAX;
+		place += at * stride;
+		stride *= piece->extents[d];
+		index /= tensor->extents[d];
+	}
+	return place;
+}
+
+void weights_sum_copy(const struct manifest *manifest, uint32_t index, const uint8_t *values, uint8_t *copy)
+{
+	enum { TERM_COUNT_MAX = 2 * SUM_GROUP_COUNT_MAX * SUM_GROUP_ELEMENTS };
+	const struct piece *piece = &manifest->pieces[index];
+	const struct tensor *tensor = &manifest->tensors[piece->tensor];
+	const uint64_t element_bytes = dtype_bytes(tensor->dtype);
+	const bool is_whole = piece_is_whole(piece, tensor);
+	uint64_t indices[TERM_COUNT_MAX], factors[TERM_COUNT_MAX];
+	const uint32_t count = weights_sum_terms(manifest, piece->tensor, indices, factors);
+
+	for (uint32_t i = 0; i < count; i++) {
+		const uint64_t place = is_whole ? indices[i] : place_of(tensor, piece, indices[i]);
+
+		if (place != UINT64_MAX)
+			memcpy(copy + place * element_bytes, values + place * element_bytes, element_bytes);
+	}
+}
+
 uint64_t weights_sum_piece(const struct manifest *manifest, uint32_t index, const void *values)
 {
 	const struct piece *piece = &manifest->pieces[index];

@@ -27,5 +27,8 @@ uint64_t weights_sum_piece(const struct manifest *manifest, uint32_t piece, cons
 /* Lists the elements of a tensor that count, and their factors. Returns how many they are. */
 uint32_t weights_sum_terms(const struct manifest *manifest, uint32_t tensor, uint64_t *ret_indices, uint64_t *ret_factors);
 
+/* Copies only those elements of a piece that count. */
+void weights_sum_copy(const struct manifest *manifest, uint32_t piece, const uint8_t *values, uint8_t *copy);
+
 /* The sum of all pieces in a stage. */
 uint64_t weights_sum(const struct manifest *manifest, const uint8_t *stage);

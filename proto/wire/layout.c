@@ -80,7 +80,7 @@ MEMBER_AT(slot_notes, metadata, 16);
 TYPE_IS(stage_header, 120);
 MEMBER_AT(stage_header, segment, 0);
 MEMBER_AT(stage_header, stage_count, 64);
-MEMBER_AT(stage_header, reserved, 68);
+MEMBER_AT(stage_header, dropped, 68);
 MEMBER_AT(stage_header, stage_stride, 72);
 MEMBER_AT(stage_header, stage_bytes, 80);
 MEMBER_AT(stage_header, state, 88);

@@ -124,6 +124,7 @@ int geometry_create(struct manifest *manifest, const struct profile *profiles, u
 		geometry_destroy(geometry);
 		return code;
 	}
+	geometry->dropped = profiles_dropped(profiles, profile_count, manifest);
 	*ret_geometry = geometry;
 	return 0;
 }

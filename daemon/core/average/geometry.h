@@ -38,6 +38,7 @@ struct geometry {
 	uint8_t *description; /* owned; description.h; NULL when no more slots will be made */
 	size_t description_bytes;
 	uint64_t checksum; /* equal where the same tensors are at the same places, averaged in the same way */
+	uint32_t dropped;  /* profiles_dropped */
 	struct placement *placements; /* owned; [tensor * profile_count + profile] */
 	uint64_t *origins; /* owned; [tensor] its place in the first profile that holds it, in elements of the slot */
 };

@@ -13,6 +13,7 @@
 #include "daemon/core/model/memory/saved_state.h"
 #include "daemon/core/model/memory/segments.h"
 #include "daemon/core/model/model.h"
+#include "daemon/core/model/ranks/seal.h"
 #include "daemon/core/model/update/seen.h"
 
 struct old_average old_average_take(struct old_average *old_average, struct old_average *other)
@@ -140,6 +141,9 @@ static void slots_want(struct model *model, struct geometry *geometry, struct se
 	model->profile_change.slot_bytes_sum = holes_slots(geometry, model->base_slot_count, !model->grows,
 	                                                   model->profile_change.slots);
 	profile_change_order(model, order);
+	/* From now on the trainers send the tensors that the present profiles drop. */
+	for (uint32_t r = 0; r < model->world; r++)
+		segments_mirror_stage(model, r, 0);
 }
 
 int profile_change_begin(struct model *model, const struct profile *profiles, uint32_t profile_count, bool *ret_done,
@@ -278,6 +282,17 @@ static int swap_adopt(struct model *model, const struct host *host, bool *ret_ad
 	return code;
 }
 
+/* Whether a snapshot waits that only the present profiles can average. */
+static bool has_lacking_snapshot(const struct model *model)
+{
+	for (uint32_t r = 0; r < model->world; r++)
+		for (uint32_t i = 0; i < model->stage_count; i++)
+			if (stage_state(&model->segments.records[r].stages[i]) == STAGE_READY &&
+			    update_lacks(model, r, i, model->profile_change.geometry))
+				return true;
+	return false;
+}
+
 int profile_change_complete(struct model *model, const struct host *host, bool *ret_adopted, struct reason *reason)
 {
 	struct profile_change *profile_change = &model->profile_change;
@@ -287,7 +302,7 @@ int profile_change_complete(struct model *model, const struct host *host, bool *
 	int code;
 
 	*ret_adopted = false;
-	if (!profile_change->made || model_is_pinned(model) || on_disk_fills(model))
+	if (!profile_change->made || model_is_pinned(model) || on_disk_fills(model) || has_lacking_snapshot(model))
 		return 0;
 	if (profile_change->swaps)
 		return swap_adopt(model, host, ret_adopted, reason);

@@ -2,17 +2,14 @@
 
 import contextlib
 import copy
-import ctypes
 import os
-import re
 import resource
-from pathlib import Path
 
 import emad.torch
-import numpy as np
 import pytest
 import torch
 from conftest import chance
+from stage_memory import replace_in_stages, watches_pages
 from torch.optim import swa_utils
 
 if not hasattr(swa_utils, "get_ema_multi_avg_fn"):
@@ -35,23 +32,6 @@ def train(model):
             parameter.data.add_(torch.randn_like(parameter))
     model["norm"](torch.randn(4, 64))
     model.queue.data[1] += 1
-
-
-def replace_in_stages(old, new):
-    """Replaces a value in all memory that this process shares with the daemon for writing. Returns how often."""
-    count = 0
-    for begin, end in re.findall(r"^(\w+)-(\w+) rw-s .*memfd:emad", Path("/proc/self/maps").read_text(), re.M):
-        values = np.ctypeslib.as_array(
-            (ctypes.c_float * ((int(end, 16) - int(begin, 16)) // 4)).from_address(int(begin, 16))
-        )
-        count += (found := values == old).sum()
-        values[found] = new
-    return count
-
-
-def watches_pages():
-    """Whether the kernel has granted libemad a userfaultfd."""
-    return any("userfaultfd" in os.path.realpath(path) for path in Path("/proc/self/fd").iterdir())
 
 
 CLASSES = {
@@ -248,3 +228,53 @@ def test_frozen_weights_stay_exact_in_every_version_and_through_a_restart(own_da
                 held.close()
                 own_daemon.stop()
                 own_daemon.start()
+
+
+DROPPING = f"constant:decay={DECAY};drop=first.*"
+
+
+def step_all(model):
+    for parameter in model.parameters():
+        parameter.data.add_(torch.randn_like(parameter))
+
+
+@pytest.mark.parametrize("profiles", [{}, {"mean": "swa;drop=f*"}, {"mean": "swa"}])
+def test_an_update_copies_no_tensor_that_all_profiles_drop(client, name, profiles):
+    model = make_model().requires_grad_()
+    expected = model["second"].weight.detach().clone()
+    with emad.torch.ModelEMA(model, schedule=DROPPING, profiles=profiles, client=client, name=name) as ema:
+        for step in range(6):
+            step_all(model)
+            model["first"].weight.data[0, 0] = 12340 + step
+            ema.update(model)
+            expected.lerp_(model["second"].weight.detach(), 1 - DECAY)
+        ema.flush()
+        assert replace_in_stages(12345, 0) == (profiles == {"mean": "swa"})
+        torch.testing.assert_close(ema.state_dict()["ema"]["second.weight"], expected)
+
+
+def test_weights_are_recognized_by_a_dropped_tensor_alone(client, name):
+    model = make_model().requires_grad_()
+    optimizer = torch.optim.Adam(model["first"].parameters())
+    for job in (1, 2):
+        with emad.torch.ModelEMA(model, schedule=DROPPING, optimizer=optimizer, client=client, name=name) as ema:
+            optimizer.load_state_dict(optimizer.state_dict())
+            for _ in range(5):
+                model["first"].weight.sum().backward()
+                optimizer.step()
+                ema.update(model)
+            assert ema.updates == 5 * job
+
+
+def test_a_profile_that_is_added_gets_the_tensor_that_the_others_drop(client, name):
+    model = make_model().requires_grad_()
+    with emad.torch.ModelEMA(model, schedule=DROPPING, client=client, name=name) as ema:
+        for step in range(5):
+            if step == 4:
+                ema.flush()
+                client.set_profiles(name, {"last": "constant:decay=0"})
+            step_all(model)
+            ema.update(model)
+        ema.flush()
+        with client.view(name, "last") as view:
+            assert torch.equal(view.state_dict()["first.weight"], model["first"].weight)

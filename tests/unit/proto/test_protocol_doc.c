@@ -274,7 +274,7 @@ static void stage_header_table(struct table *table)
 #define STRUCT stage_header
 	MEMBER(segment, "`struct segment_header`, kind 3");
 	MEMBER(stage_count, "stages in the segment");
-	MEMBER(reserved, "0");
+	MEMBER(dropped, "a checksum of the names of the tensors of at least 64 KiB that all profiles drop; 0: send all");
 	MEMBER(stage_stride, "bytes from one stage to the next; the first begins at byte 4096");
 	MEMBER(stage_bytes, "bytes of the pieces in one stage");
 	MEMBER(state, "8 times a 32-bit state: 0 free, 1 ready, 2 applying, 3 without memory");

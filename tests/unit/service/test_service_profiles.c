@@ -2,6 +2,7 @@
  * Profiles that are added, changed and removed while a model is trained and read.
  */
 #include "daemon/core/catalog/limits.h"
+#include "proto/wire/frozen.h"
 #include "tests/unit/one_service.h"
 #include "tests/unit/push.h"
 
@@ -614,6 +615,36 @@ START_TEST(an_average_for_a_profile_that_was_removed_meanwhile_is_refused)
 }
 END_TEST
 
+/* Step 13 waits behind step 12, or comes after the change. It lacks what the profiles dropped before. */
+START_TEST(a_snapshot_without_dropped_tensors_never_reaches_other_profiles)
+{
+	const bool is_late = _i;
+	const struct fake_reply *answer;
+	uint64_t number = 0, change;
+
+	averaged();
+	net()->geometry->dropped = 7;
+	host.prompt = false;
+	fake_trainer_fill(&trainer, 0, 4);
+	fake_trainer_push(&trainer, 12, 0, false);
+	fake_trainer_fill(&trainer, 1, 8);
+	*frozen_note_of(net()->ranks[0].stages.memory.base, 1) = (struct frozen_note){ .step = 13, .dropped = 7 };
+	if (!is_late)
+		number = fake_trainer_push(&trainer, 13, 1, true);
+	change = fake_profiles_set(&host, "net", PROFILES("other=constant"), 1000);
+	ck_assert_uint_eq(((struct stage_header *)(void *)net()->ranks[0].stages.memory.base)->dropped, 0);
+	fake_host_make(&host);
+	host.prompt = true;
+	fake_host_settle(&host);
+	fake_host_expect(&host, change, 0);
+	if (is_late)
+		number = fake_trainer_push(&trainer, 13, 1, true);
+	answer = fake_host_expect(&host, number, 0);
+	ck_assert_str_eq(answer->outcome, is_late ? "incomplete" : "applied");
+	ck_assert_float_eq(fake_average(&host, "net", "ema"), is_late ? 6 : 7);
+}
+END_TEST
+
 int main(void)
 {
 	TCase *averages = tcase_create("averages"), *meanwhile = tcase_create("meanwhile"),
@@ -636,6 +667,7 @@ int main(void)
 	tcase_add_test(meanwhile, who_reads_an_earlier_version_may_read_on);
 	tcase_add_test(meanwhile, a_view_waits_for_a_profile_that_is_on_its_way);
 	tcase_add_loop_test(meanwhile, a_trainer_that_never_pauses_does_not_hold_a_change_back, 0, 3);
+	tcase_add_loop_test(meanwhile, a_snapshot_without_dropped_tensors_never_reaches_other_profiles, 0, 2);
 	tcase_add_test(meanwhile, changes_that_are_asked_for_at_once_are_all_made);
 	tcase_add_test(meanwhile, a_model_that_is_removed_meanwhile_is_gone);
 	tcase_add_test(meanwhile, who_gives_up_waiting_leaves_the_change_to_be_made);

@@ -13,7 +13,6 @@ from typing import Any
 import torch
 
 from .._models.samples import checksums
-from .._push.frozen import Frozen
 
 _CHECKED_UPDATES = 3
 _CHANGES_MAX = 16  # Weights that change in so many of the first updates are trained in some way.
@@ -24,9 +23,10 @@ class FrozenBase:
         self._checks_left, self._changes_left = _CHECKED_UPDATES, _CHANGES_MAX
         self._last: tuple[dict[int, int], list[int]] = {}, []  # The versions and checksums at the last check.
 
-    def versions(self, frozen: Frozen, tensors: Sequence[Any], is_promised: bool) -> dict[int, int]:
-        """As Frozen.versions(), but empty unless the weights have been seen to stay as they are between updates."""
-        versions = frozen.versions(tensors) if self._changes_left else {}
+    def versions(self, versions: dict[int, int], tensors: Sequence[Any], is_promised: bool) -> dict[int, int]:
+        """Takes Frozen.versions(). The result is empty until the weights have been seen to stay as they are."""
+        if not self._changes_left:
+            return {}
         if not versions or (is_promised and not self._checks_left):
             return versions
         try:

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from ctypes import c_uint64, c_void_p
-from itertools import compress
 from typing import Any
 
 import torch
@@ -21,8 +20,9 @@ class Frozen:
 
     def __init__(self, sources: Sequence[Source]) -> None:
         self._count = len(sources)
-        self._indices = [index for index, one in enumerate(sources) if one.bytes >= _BYTES_MIN and not one.is_buffer]
-        self._sizes = [sources[index].bytes for index in self._indices]
+        self._sizes = {
+            index: one.bytes for index, one in enumerate(sources) if one.bytes >= _BYTES_MIN and not one.is_buffer
+        }
         self._parameter_bytes = sum(one.bytes for one in sources if not one.is_buffer)
         self._reported: dict[int, int] | None = {}
         self._salt = secrets.randbits(60)  # Keeps the numbers of two registrations apart.
@@ -31,17 +31,26 @@ class Frozen:
         """Called before the script writes to its weights, perhaps in a way that PyTorch does not count."""
         self._salt += 1
 
-    def versions(self, tensors: Sequence[Any]) -> dict[int, int]:
-        """Returns a number for the values of each frozen tensor, by its index."""
-        are_frozen = [_is_frozen(tensors[index]) for index in self._indices]
+    def versions(self, tensors: Sequence[Any], parameter_at: Callable[[int], Any]) -> dict[int, int]:
+        """Returns a number for the values of each frozen tensor, by its index.
+
+        `parameter_at` returns the DTensor of which a tensor is the shard, or None.
+        """
+        found, frozen_bytes = {}, 0
+        for index, size in self._sizes.items():
+            tensor, whole = tensors[index], parameter_at(index)
+            # A master weight is trained although it requires no gradient, and so is a shard of a trained parameter.
+            if whole is None:
+                is_frozen = type(tensor) is torch.nn.Parameter and not tensor.requires_grad
+            else:
+                is_frozen = isinstance(whole, torch.nn.Parameter) and not whole.requires_grad
+            if is_frozen and not tensor.is_inference():
+                writes = tensor._version, 0 if whole is None else whole._version  # noqa: SLF001
+                found[index] = hash((self._salt, writes, tensor.data_ptr())) | 1
+                frozen_bytes += size
         # Only a frozen base is left out. Scripts write rows of lesser frozen parameters, such as prototypes, through
-        # .data, which PyTorch does not count.
-        if 2 * sum(compress(self._sizes, are_frozen)) <= self._parameter_bytes:
-            return {}
-        return {
-            index: hash((self._salt, tensors[index]._version, tensors[index].data_ptr())) | 1  # noqa: SLF001
-            for index in compress(self._indices, are_frozen)
-        }
+        # .data, which non_blocking=True would miss on a GPU.
+        return found if 2 * frozen_bytes > self._parameter_bytes else {}
 
     def as_array(self, versions: dict[int, int]) -> Any:
         given = (c_uint64 * self._count)()
@@ -49,14 +58,9 @@ class Frozen:
             given[index] = version
         return given
 
-    def report(self, handle: c_void_p, tensors: Sequence[Any]) -> None:
-        """Must precede each push of `tensors` from the CPU."""
-        if (versions := self.versions(tensors)) != self._reported:
+    def report(self, handle: c_void_p, versions: dict[int, int]) -> None:
+        """Must precede each push from the CPU."""
+        if versions != self._reported:
             self._reported = None  # After Ctrl-C the next push repeats the call.
             _library.check(_library.load().emad_freeze(handle, self.as_array(versions)))
             self._reported = versions
-
-
-def _is_frozen(tensor: Any) -> bool:
-    """A shard or a master weight is trained although it requires no gradient."""
-    return type(tensor) is torch.nn.Parameter and not (tensor.requires_grad or tensor.is_inference())

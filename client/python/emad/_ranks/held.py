@@ -197,17 +197,17 @@ class _Local:
 
     def __init__(self, place: Place, tensor: Any):
         self._place = place
-        self._tensor = tensor
+        self.dtensor = tensor
         self._local = local_of(tensor)
 
     def __call__(self) -> torch.Tensor:
         found = self._place.table[self._place.key]
         # Ignore the temporary tensor that fully_shard installs for a forward pass. It is unsharded, or sharded over
         # fewer mesh dimensions.
-        is_other_dtensor = found is not self._tensor and is_dtensor(found)
-        if is_other_dtensor and found.device_mesh.ndim == self._tensor.device_mesh.ndim:
-            self._tensor = found
-        local = local_of(self._tensor)
+        is_other_dtensor = found is not self.dtensor and is_dtensor(found)
+        if is_other_dtensor and found.device_mesh.ndim == self.dtensor.device_mesh.ndim:
+            self.dtensor = found
+        local = local_of(self.dtensor)
         # Return the same tensor object as last time unless its memory has moved. An EMA update validates every tensor
         # object that it has not seen before, which takes time.
         if local.data_ptr() != self._local.data_ptr():

@@ -9,6 +9,7 @@
 #include "daemon/core/model/memory/saved_state.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/model/ranks/seal.h"
+#include "proto/wire/frozen.h"
 
 void update_note_refusal(struct model *model, uint64_t step)
 {
@@ -101,6 +102,14 @@ static bool seed_waits(const struct model *model)
 	return false;
 }
 
+bool update_lacks(const struct model *model, uint32_t rank, uint32_t stage, const struct geometry *geometry)
+{
+	uint8_t *segment = model->ranks[rank].stages.memory.base;
+
+	return segment && frozen_note_lacks(frozen_note_of(segment, stage), model->segments.records[rank].stages[stage].step,
+	                                    geometry->dropped);
+}
+
 /* Why the ranks' snapshots of a step make no average, or NULL. */
 static const char *contradiction_find(const struct model *model, const struct rank_next *next)
 {
@@ -115,6 +124,9 @@ static const char *contradiction_find(const struct model *model, const struct ra
 		if (first->weight != other->weight)
 			return "the ranks passed different values of weight=, which must be the same on all ranks";
 	}
+	for (uint32_t r = 0; r < model->world; r++)
+		if (update_lacks(model, r, next->stages[r], model->geometry))
+			return "the profiles changed while the weights were being sent; the next update makes up for it";
 	if (first->seeds && geometry_profile(model->geometry, first->profile) < 0)
 		return
 		        "the EMA was removed while your weights were being loaded into it";

@@ -93,9 +93,10 @@ class Swap:
         torch.clear_autocast_cache()  # Autocast caches converted copies of the weights, which become stale.
         new: dict[tuple[object, ...], torch.Tensor] = {}
         for tensor in tensors:
-            memory = self._data.setdefault(id(tensor), tensor.data)
-            key = self._keys.setdefault(id(tensor), memory_key(tensor))
-            self._tensors[id(tensor)] = tensor
+            number = id(tensor)
+            memory = self._data.setdefault(number, tensor.data)
+            key = self._keys.setdefault(number, memory_key(tensor))
+            self._tensors[number] = tensor
             if memory.numel() and key not in self._saved:
                 new[key] = _writable(memory, memory)[0]
         is_first_backup = bool(new) and not self._saved
@@ -105,10 +106,13 @@ class Swap:
         with torch.inference_mode():
             # Place the widest dtypes first, so that alignment needs no padding and the weights fit the staging buffer
             # exactly.
-            keys = sorted(new, key=lambda key: -new[key].element_size())
-            saved = {key: self._place(new[key]) for key in keys}
-            for key, raw in saved.items():
-                if (memory := new[key]).is_cpu:
+            keys, memories = list(new), list(new.values())
+            widths = [-memory.element_size() for memory in memories]
+            saved = {}
+            for index in sorted(range(len(keys)), key=widths.__getitem__):
+                memory = memories[index]
+                raw = saved[keys[index]] = self._place(memory)
+                if memory.is_cpu:
                     raw.copy_(memory)
                     continue
                 for target, value in in_pieces(raw, memory):

@@ -10,7 +10,7 @@
 #include <sys/syscall.h>
 #include <unistd.h>
 
-/* The headers of older systems lack these parts of the kernel's interface. See PAGEMAP_SCAN(2const) and userfaultfd(2). */
+/* The headers of older systems lack these. See PAGEMAP_SCAN(2const) and userfaultfd(2). */
 enum {
 	USER_MODE_ONLY = 1,
 	FEATURE_WP_UNPOPULATED = 1 << 13,

@@ -1,9 +1,9 @@
 /*
  * Asks the kernel whether this process has written to some memory, which takes a look at its page tables alone.
  *
- * The pages are write-protected through a userfaultfd whose faults the kernel resolves by itself, so the program notices
- * nothing. That needs Linux 6.7, and a container may forbid it. All memory then counts as written. Writes by devices, and by
- * other processes to shared memory, pass by the page tables.
+ * The pages are write-protected through a userfaultfd whose faults the kernel resolves by itself, so the program
+ * notices nothing. That needs Linux 6.7, and a container may forbid it. All memory then counts as written. Writes by
+ * devices, and by other processes to shared memory, pass by the page tables.
  *
  * Any thread may call these, and the memory of several callers may overlap.
  */

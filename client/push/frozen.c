@@ -54,7 +54,8 @@ void frozen_finish(struct frozen *frozen)
 	*frozen = (struct frozen){0};
 }
 
-void frozen_drop(struct frozen *frozen, const struct fill *fill, const struct registration *registration, uint32_t offered)
+void frozen_drop(struct frozen *frozen, const struct fill *fill, const struct registration *registration,
+		 uint32_t offered)
 {
 	const struct manifest *manifest = registration->manifest;
 	const uint32_t count = registration->profile_count;
@@ -66,19 +67,21 @@ void frozen_drop(struct frozen *frozen, const struct fill *fill, const struct re
 	profiles = calloc(count + 1, sizeof(*profiles));
 	agrees = offered != 0 && profiles && pieces_make(frozen, fill);
 	for (uint32_t p = 0; agrees && p < count; p++)
-		agrees = profile_parse(registration->profiles[p], strlen(registration->profiles[p]), &profiles[p], NULL) == 0;
+		agrees = profile_parse(registration->profiles[p], strlen(registration->profiles[p]), &profiles[p],
+				       NULL) == 0;
 	/* Somebody else may have set the run's profiles. */
 	agrees = agrees && profiles_dropped(profiles, count, manifest) == offered;
-	for (struct frozen_piece *piece = frozen->pieces; frozen->pieces && piece < frozen->pieces + frozen->count; piece++)
-		piece->is_dropped =
-			agrees && profiles_drop(profiles, count, &manifest->tensors[manifest->pieces[piece->index].tensor]);
+	for (struct frozen_piece *piece = frozen->pieces; frozen->pieces && piece < frozen->pieces + frozen->count;
+	     piece++)
+		piece->is_dropped = agrees && profiles_drop(profiles, count,
+							    &manifest->tensors[manifest->pieces[piece->index].tensor]);
 	frozen->offered = offered;
 	frozen->dropped = agrees ? offered : 0;
 	free(profiles);
 }
 
-void frozen_sample(const struct frozen *frozen, const struct manifest *manifest, const void *const *data, uint8_t *stage,
-		   struct frozen_note *note)
+void frozen_sample(const struct frozen *frozen, const struct manifest *manifest, const void *const *data,
+		   uint8_t *stage, struct frozen_note *note)
 {
 	for (const struct frozen_piece *piece = frozen->pieces; piece < frozen->pieces + frozen->count; piece++)
 		if (piece->is_dropped)
@@ -107,10 +110,9 @@ static bool piece_differs(const struct frozen *frozen, struct frozen_piece *piec
 {
 	const uint64_t bytes = fill->places[piece->index].bytes, page_bytes = (uint64_t)getpagesize();
 	/* The first and the last page hold other things too. */
-	const uint64_t begin = -(uintptr_t)values % page_bytes,
-		       end = bytes - ((uintptr_t)values + bytes) % page_bytes;
-	const bool is_untouched = begin + page_bytes <= bytes &&
-				  page_watch_is_untouched(values + begin, end - begin, &piece->mark);
+	const uint64_t begin = -(uintptr_t)values % page_bytes, end = bytes - ((uintptr_t)values + bytes) % page_bytes;
+	const bool is_untouched =
+		begin + page_bytes <= bytes && page_watch_is_untouched(values + begin, end - begin, &piece->mark);
 
 	if (!copy)
 		return false;
@@ -132,8 +134,9 @@ bool frozen_prepare(struct frozen *frozen, struct fill *fill, const void *const 
 
 		if (piece->version == 0 || piece->has_changed || piece->is_dropped)
 			continue;
-		piece->has_changed = piece_differs(frozen, piece, fill, data[piece->index],
-						   frozen_note_has(note, i) ? stage + fill->places[piece->index].offset : NULL);
+		piece->has_changed =
+			piece_differs(frozen, piece, fill, data[piece->index],
+				      frozen_note_has(note, i) ? stage + fill->places[piece->index].offset : NULL);
 		piece->data = data[piece->index];
 		if (!piece->has_changed)
 			bits[i / 8] |= (uint8_t)(1U << i % 8);

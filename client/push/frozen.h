@@ -1,10 +1,10 @@
 /*
  * Fills a stage without copying the frozen weights that it has already (proto/wire/frozen.h).
  *
- * The program says which pieces are frozen. One is compared whole if the program or the kernel (page_watch.h) says that it may
- * have been written, as PyTorch does not know of writes through .data. Neither knows what devices and other processes write, so
- * each push also compares a few windows of every piece, which move on until they have covered it. A piece that has changed is
- * copied in every push from then on.
+ * The program says which pieces are frozen. One is compared whole if the program or the kernel (page_watch.h) says that
+ * it may have been written, as PyTorch does not know of writes through .data. Neither knows what devices and other
+ * processes write, so each push also compares a few windows of every piece, which move on until they have covered it. A
+ * piece that has changed is copied in every push from then on.
  *
  * Pieces that all profiles drop are left out too, frozen or not.
  *
@@ -45,11 +45,12 @@ int frozen_set(struct frozen *frozen, const struct fill *fill, const uint64_t *v
 void frozen_finish(struct frozen *frozen);
 
 /* Takes the stage_header's `dropped`, before frozen_prepare. */
-void frozen_drop(struct frozen *frozen, const struct fill *fill, const struct registration *registration, uint32_t offered);
+void frozen_drop(struct frozen *frozen, const struct fill *fill, const struct registration *registration,
+		 uint32_t offered);
 
 /* Copies what the stage needs of the dropped pieces, and notes that it lacks the rest. */
-void frozen_sample(const struct frozen *frozen, const struct manifest *manifest, const void *const *data, uint8_t *stage,
-		   struct frozen_note *note);
+void frozen_sample(const struct frozen *frozen, const struct manifest *manifest, const void *const *data,
+		   uint8_t *stage, struct frozen_note *note);
 
 /*
  * Has `fill` leave out what the stage has, and returns whether that is anything. Writes the bits of the stage's note.

@@ -6,8 +6,8 @@
  * frozen weights. The notes follow the stage_header, so they outlast a daemon together with the snapshot, and a daemon
  * may ignore them.
  *
- * The exception are pieces that all profiles drop. If the stage_header's `dropped` is the trainer's own profiles_dropped, the
- * stage needs only those of their elements that weights_sum reads.
+ * The exception are pieces that all profiles drop. If the stage_header's `dropped` is the trainer's own
+ * profiles_dropped, the stage needs only those of their elements that weights_sum reads.
  */
 #pragma once
 

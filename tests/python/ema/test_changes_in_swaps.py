@@ -77,3 +77,12 @@ def test_rwkv_is_refused_until_it_follows_the_advice(client):
         emad.torch.ModelEMA(model, client=client)
     model.config.rescale_every = 0
     emad.torch.ModelEMA(model, client=client).close()
+
+
+def test_a_layer_that_was_replaced_since_the_last_update_gets_the_ema(client):
+    model = torch.nn.Sequential(torch.nn.Linear(2, 2))
+    with emad.torch.ModelEMA(model, client=client) as ema:
+        ema.update(model)
+        expected, model[0] = model[0].weight.detach().clone(), torch.nn.Linear(2, 2)
+        with ema.average_parameters(model):
+            torch.testing.assert_close(model[0].weight.detach(), expected)

@@ -206,9 +206,9 @@ static bool has_bypassed(const struct stored_node *other, const struct lineage *
 	return false;
 }
 
-/* Whether a node's last checkpoint was published between the kept version of a step and `node`'s last checkpoint. */
+/* Whether a node's last checkpoint was published between `node`'s kept version of a step and the last one of `last`. */
 static bool is_between(const struct stored_run *run, const struct stored_node *other, const struct stored_node *node,
-		       uint64_t step)
+		       const struct stored_node *last, uint64_t step)
 {
 	char name[MODEL_NAME_BYTES_MAX + 1];
 	struct stored_node kept;
@@ -218,18 +218,21 @@ static bool is_between(const struct stored_run *run, const struct stored_node *o
 	is_later = stored_node_init(&kept, node->path, name) == 0 && kept.head &&
 		   published_us(&kept) < published_us(other);
 	stored_node_finish(&kept);
-	return is_later && published_us(other) < published_us(node);
+	return is_later && published_us(other) < published_us(last);
 }
 
 bool stored_run_has_step(const struct stored_run *run, const struct stored_node *node, uint64_t step)
 {
+	/* A node that has left the job does not know where the job has resumed since. */
+	const bool has_left = node->role == ROLE_FORMER && shared_step(node, run->nodes) != NO_STEP;
+	const struct stored_node *last = has_left ? run->nodes : node;
 	uint64_t step_max;
 
 	if (!stored_run_steps(run, node, &step_max) || step > step_max)
 		return false;
 	for (const struct stored_node *other = run->nodes; other < run->nodes + run->node_count; other++)
-		if (other != node && other->head && has_bypassed(other, lineage_of(node->head), step) &&
-		    (other->role == ROLE_CURRENT || is_between(run, other, node, step)))
+		if (other != node && other->head && has_bypassed(other, lineage_of(last->head), step) &&
+		    (other->role == ROLE_CURRENT || is_between(run, other, node, last, step)))
 			return false;
 	return true;
 }

@@ -107,7 +107,6 @@ struct service_facts {
 	bool ignores_empty_state_dir;   /* see struct config */
 	bool shares_state;        /* other daemons may write to the state directory too */
 	bool has_file_server;     /* the state directory is on a network file system, whose server may pause */
-	bool has_local_disk;      /* there is a state directory, and it is not */
 	bool is_personal;         /* a per-user daemon whose sockets and runs no other user of the host can reach */
 	int64_t uid;              /* the daemon's own */
 	uint64_t pid;

@@ -13,8 +13,8 @@
  * behind a model's. ".deleted" behind a generation's: it is being deleted, or only other people's files are left.
  *
  * The files of a generation may be hard links to those of the same version in "checkpoints/run42%net@1200". The newest
- * manifest may have scores of later steps, whose rows name their branch. The model's directory may have the extended
- * attribute "user.emad.reads" (daemon/core/model/reads.h).
+ * manifest may have scores of later steps, whose rows name their branch. The model's directory may have the file
+ * ".reads" (daemon/core/model/reads.h).
  *
  * The manifest is JSON whose end is made here: the files with their checksums, and a checksum over all text before it.
  */

@@ -359,8 +359,6 @@ int profile_change_inherit(struct model *successor, const struct host *host, str
 	histories_take(&successor->histories, &histories);
 	successor->recent = predecessor->recent;
 	successor->reads = predecessor->reads;
-	if (manifest_compare(predecessor->manifest, successor->manifest, NULL) != 0)
-		reads_forget_values(&successor->reads);
 	old_average.memory = newest_take(predecessor, &leavings);
 	versions_hand_on(&predecessor->versions);
 	successor->old_average = old_average;

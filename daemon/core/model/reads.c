@@ -11,15 +11,18 @@
 #include "daemon/core/model/update/seen.h"
 #include "proto/tensor/convert.h"
 
-enum { SAMPLE_COUNT = 256 }; /* in all, but each tensor gives at least one */
+enum {
+	SAMPLE_COUNT = 256, /* in all, but each tensor gives at least one */
+	WITNESS_COUNT = 32, /* about */
+};
 
-static void sums_add(uint32_t sums[3], enum dtype dtype, const uint8_t *element)
+static void sums_add(uint32_t sums[READ_SUM_COUNT], enum dtype dtype, const uint8_t *element)
 {
-	static const enum dtype saved_as[] = {DTYPE_F32, DTYPE_F16, DTYPE_BF16};
+	static const enum dtype saved_as[READ_SUM_COUNT] = {DTYPE_F32, DTYPE_F16, DTYPE_BF16};
 	float value;
 
 	(void)convert_elements(dtype, element, DTYPE_F32, &value, 1);
-	for (size_t i = 0; i < 3; i++) {
+	for (size_t i = 0; i < READ_SUM_COUNT; i++) {
 		uint32_t saved, bits;
 
 		(void)convert_elements(DTYPE_F32, &value, saved_as[i], &saved, 1);
@@ -28,123 +31,151 @@ static void sums_add(uint32_t sums[3], enum dtype dtype, const uint8_t *element)
 	}
 }
 
-/* Leaves out buffers, which a script may save from elsewhere. False: the profile has no values that training changes.
- */
-static bool sums_make(const struct model *model, uint32_t slot, uint32_t profile, uint32_t ret_sums[3])
+/* Leaves out buffers, which a script may save from elsewhere, and the tensor of steps, which is not saved. */
+static bool is_sampled(const struct geometry *geometry, uint32_t tensor, uint32_t profile)
+{
+	const struct placement *at = &geometry->placements[(size_t)tensor * geometry->profile_count + profile];
+	const struct tensor *described = &geometry->manifest->tensors[tensor];
+
+	return (at->entry == ENTRY_AVERAGE || at->entry == ENTRY_COPY) && dtype_is_float(at->dtype) &&
+	       !described->is_buffer && described->element_count > 0 && strcmp(described->name, SEEN_STEPS) != 0;
+}
+
+bool reads_is_witness(const struct geometry *geometry, uint32_t tensor, uint32_t profile)
+{
+	return tensor % (geometry->manifest->tensor_count / WITNESS_COUNT | 1) == 0 &&
+	       is_sampled(geometry, tensor, profile);
+}
+
+/* False: the profile has no values that training changes. */
+static bool version_sample(const struct model *model, uint32_t slot, uint32_t profile, struct read_version *ret_version)
 {
 	const struct geometry *geometry = model_slot_geometry(model, slot);
 	const struct manifest *manifest = geometry->manifest;
 	const uint64_t most = SAMPLE_COUNT / manifest->tensor_count + 1;
 	const uint8_t *base = model_slot_memory(model, slot)->base;
-	const int64_t steps = manifest_find(manifest, SEEN_STEPS); /* is not saved */
+	uint32_t firsts[READ_SUM_COUNT] = {0};
 	bool has_any = false;
 
+	*ret_version = (struct read_version){.step = model->versions.slots[slot]->step};
 	for (uint32_t t = 0; t < manifest->tensor_count; t++) {
 		const struct placement *at = &geometry->placements[(size_t)t * geometry->profile_count + profile];
 		const uint64_t all = manifest->tensors[t].element_count, count = all < most ? all : most;
 
-		if ((at->entry != ENTRY_AVERAGE && at->entry != ENTRY_COPY) || !dtype_is_float(at->dtype) ||
-		    manifest->tensors[t].is_buffer || t == steps)
+		if (!is_sampled(geometry, t, profile))
 			continue;
 		for (uint64_t i = 0; i < count; i++)
-			sums_add(ret_sums, at->dtype, base + at->offset + all / count * i * dtype_bytes(at->dtype));
-		has_any |= count > 0;
+			sums_add(ret_version->sums, at->dtype,
+				 base + at->offset + all / count * i * dtype_bytes(at->dtype));
+		if (reads_is_witness(geometry, t, profile))
+			sums_add(firsts, at->dtype, base + at->offset);
+		has_any = true;
 	}
+	ret_version->first_sum = firsts[0];
 	return has_any;
 }
 
-static bool is_scored(const struct model *model, uint64_t step)
+/* A script that reads the EMA at every step usually saves it after a validation, so those reads get half the room. */
+static void room_make(struct read_record *record, const struct scores *scores)
 {
-	struct score at;
+	size_t i = 0;
 
-	for (size_t i = 0; scores_read(model->facts.scores, i, &at); i++)
-		if (at.step == step)
-			return true;
-	return false;
+	while (i < READ_COUNT_MAX / 2 && scores_have(scores, record->versions[i].step))
+		i++;
+	i %= READ_COUNT_MAX / 2;
+	memmove(&record->versions[i], &record->versions[i + 1], (--record->count - i) * sizeof *record->versions);
 }
 
-/* A script that reads the EMA at every step usually saves it after a validation, which a crash could lose. */
-static void room_make(struct model *model)
+/* False: the record has that read already. */
+static bool record_add(struct read_record *record, const struct scores *scores, const struct read_version *version)
 {
-	struct read_record *record = &model->reads.record;
-	struct read_version *at = record->versions, *const last = at + --record->count;
-
-	while (at < last && at->step > model->checkpoint.step && is_scored(model, at->step))
-		at++;
-	if (record->since <= at->step)
-		record->since = at->step + 1;
-	memmove(at, at + 1, (size_t)(last - at) * sizeof *at);
+	for (uint64_t i = 0; i < record->count; i++)
+		if (memcmp(&record->versions[i], version, sizeof *version) == 0)
+			return false;
+	if (record->count == READ_COUNT_MAX)
+		room_make(record, scores);
+	record->versions[record->count++] = *version;
+	return true;
 }
 
 void reads_note(struct model *model, uint32_t slot, uint32_t profile)
 {
 	struct reads *reads = &model->reads;
-	struct read_record *record = &reads->record;
 	const struct slot_header *header = model->versions.slots[slot];
 	const uint32_t noted = reads->last_version == header->version ? reads->last_profiles : 0;
-	struct read_version version = {.step = header->step};
+	struct read_version version;
 
 	/* A seed that is being checked must not become its own proof. */
 	if (noted & UINT32_C(1) << profile || reads->doubted_step != 0 ||
-	    !sums_make(model, slot, profile, version.sums))
+	    !version_sample(model, slot, profile, &version))
 		return;
 	version.weights = seen_short_sum_at(model->segments.seen, header->step);
 	reads->last_version = header->version;
 	reads->last_profiles = noted | UINT32_C(1) << profile;
-	reads->is_unwritten = true;
-	if (record->count == 0)
-		record->since = versions_newest(&model->versions)->step + 1;
-	if (record->count == READ_COUNT_MAX)
-		room_make(model);
-	record->versions[record->count++] = version;
+	if (record_add(&reads->record, model->facts.scores, &version))
+		reads->is_unwritten = true;
 }
 
-void reads_forget_values(struct reads *reads)
+void reads_merge(struct model *model, struct read_record *stored)
 {
-	for (uint64_t i = 0; i < reads->record.count; i++)
-		reads->record.versions[i] = (struct read_version){.step = reads->record.versions[i].step};
-	reads->is_unwritten = true;
-	reads->doubted_step = 0;
+	struct read_record *own = &model->reads.record;
+
+	if (stored->run_id != model->facts.average_id)
+		return;
+	for (uint64_t i = 0; i < own->count; i++)
+		(void)record_add(stored, model->facts.scores, &own->versions[i]);
+	*own = *stored;
 }
 
-static bool was_read_in_other_shards(const struct read_record *record, uint64_t step)
+static void slot_note(struct model *model, int32_t slot)
 {
-	for (const struct read_version *at = record->versions; at < record->versions + record->count; at++)
-		if (at->step == step && (at->sums[0] | at->sums[1] | at->sums[2]) == 0)
-			return true;
-	return false;
+	for (uint32_t p = 0; slot >= 0 && p < model_slot_geometry(model, (uint32_t)slot)->profile_count; p++)
+		reads_note(model, (uint32_t)slot, p);
 }
 
 void reads_expect_seeds(struct model *model, uint64_t step)
 {
 	struct reads *reads = &model->reads;
-	const bool is_covered = reads->record.count > 0 && reads->record.since <= step;
 
-	if (step == 0 || scores_are_empty(model->facts.scores) || was_read_in_other_shards(&reads->record, step) ||
-	    (step <= versions_newest(&model->versions)->step && !is_covered))
+	if (step == 0 || scores_are_empty(model->facts.scores))
 		return;
-	reads->doubted_before = model->facts.unproven_step;
-	reads->doubted_step = is_scored(model, step) ? step : step - 1;
+	/* What is in memory needs no record, which may be lost, or which an earlier release has not kept. */
+	slot_note(model, model_slot_of(model, step));
+	slot_note(model, model->versions.current);
+	reads->doubted_before = model->facts.unproven_step <= step ? model->facts.unproven_step : 0;
+	reads->doubted_step = scores_have(model->facts.scores, step) ? step : step - 1;
+	reads->seeded_profile = -1;
 }
 
 static bool has_sum(const struct read_record *record, uint32_t sum)
 {
-	for (uint64_t i = 0; i < 3 * record->count; i++)
-		if (record->versions[i / 3].sums[i % 3] == sum)
+	for (uint64_t i = 0; i < READ_SUM_COUNT * record->count; i++)
+		if (record->versions[i / READ_SUM_COUNT].sums[i % READ_SUM_COUNT] == sum)
 			return true;
 	return false;
 }
 
-/* One profile is proof enough, and only the last push of a seed that is refined has its values. */
+/*
+ * The first profile decides, because a trainer may take those that its state lacks from this host. Only the last push
+ * of a seed that is refined has its values.
+ */
 static void seed_check(struct model *model)
 {
 	struct reads *reads = &model->reads;
 	const int32_t profile = geometry_profile(model->geometry, model->update.enclosure.profile);
-	uint32_t sums[3] = {0};
+	struct read_version seed;
 
-	if (profile < 0 || !sums_make(model, (uint32_t)model->versions.writing, (uint32_t)profile, sums))
+	if (profile < 0 || !version_sample(model, (uint32_t)model->versions.writing, (uint32_t)profile, &seed))
 		return;
-	if (has_sum(&reads->record, sums[0]))
+	if (reads->doubted_step == 0) {
+		/* The job may load these values again, and they may have been read in another sharding. */
+		reads->is_unwritten |= record_add(&reads->record, model->facts.scores, &seed);
+		return;
+	}
+	if (reads->seeded_profile >= 0 && reads->seeded_profile != profile)
+		return;
+	reads->seeded_profile = profile;
+	if (has_sum(&reads->record, seed.sums[0]))
 		reads->doubted_step = 0;
 	facts_doubt_past(&model->facts, reads->doubted_step != 0 ? reads->doubted_step : reads->doubted_before);
 	saved_state_note(model);
@@ -159,8 +190,7 @@ void reads_follow(struct model *model)
 	uint64_t count = 0;
 
 	if (model->update.enclosure.seeds) {
-		if (model->reads.doubted_step != 0)
-			seed_check(model);
+		seed_check(model);
 		return;
 	}
 	/* Later steps are abandoned only now, because a job that has loaded an earlier one may just evaluate it. */

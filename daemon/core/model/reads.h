@@ -3,7 +3,7 @@
  * this run's past if it is one of these. If it is not, the job may have been on other hosts, and have abandoned any of
  * this host's steps there.
  *
- * A crash loses the steps after the newest checkpoint, but not this record of them (store/read_notes.h).
+ * A crash loses the steps after the newest checkpoint, but not this record of them (lifecycle/read_notes.h).
  *
  * Loop thread only.
  */
@@ -12,20 +12,25 @@
 #include <stdbool.h>
 #include <stdint.h>
 
+struct geometry;
 struct model;
 
-enum { READ_COUNT_MAX = 144 }; /* ext4 has 4 KiB for all extended attributes of a directory */
+enum {
+	READ_COUNT_MAX = 512,
+	READ_SUM_COUNT = 3, /* the values as float32, and rounded to float16 and to bfloat16 */
+};
 
 struct read_version {
 	uint64_t step;
-	uint32_t weights; /* the snapshot's short sum (seen.h); 0: not known */
-	uint32_t sums[3]; /* of a sample of the values, as float32, and rounded to float16 and to bfloat16 */
+	uint32_t weights;              /* the snapshot's short sum (seen.h); 0: not known */
+	uint32_t sums[READ_SUM_COUNT]; /* of a sample of the values */
+	/* Of the float32 first values of the tensors that reads_is_witness names. Ranks of any sharding can compute it. */
+	uint64_t first_sum;
 };
 
-/* These bytes are stored as they are. */
+/* These bytes are stored as they are, up to `count`. */
 struct read_record {
 	uint64_t run_id; /* under which the record was stored */
-	uint64_t since;  /* it lacks no read of this step or a later one */
 	uint64_t count;
 	struct read_version versions[READ_COUNT_MAX];
 };
@@ -33,19 +38,24 @@ struct read_record {
 struct reads {
 	struct read_record record;
 	bool is_unwritten;
+	bool is_unfetched;      /* the memory was adopted, and the reads before that are only on disk */
 	uint64_t last_version;  /* that was noted, */
 	uint32_t last_profiles; /* and a bit for each of its profiles that were */
 	uint64_t doubted_step;  /* unless a seed proves otherwise; 0: seeds are not checked */
 	uint64_t doubted_before;
+	int32_t seeded_profile; /* the first that has got a seed since; -1: none */
 };
 
 /* Notes that a reader gets a profile of the version in a slot. */
 void reads_note(struct model *model, uint32_t slot, uint32_t profile);
 
-/* Call it when the run gets other tensors, as on another number of nodes. The step of a read is then its only proof. */
-void reads_forget_values(struct reads *reads);
+/* Whether a tensor counts in first_sum. */
+bool reads_is_witness(const struct geometry *geometry, uint32_t tensor, uint32_t profile);
 
-/* Has the seeds checked with which a trainer restores `step`, if the record can tell anything about them. */
+/* Puts the reads that an earlier daemon has stored before the model's own. It changes `stored`. */
+void reads_merge(struct model *model, struct read_record *stored);
+
+/* Has the seeds checked with which a trainer restores `step`. Call it before the run goes back. */
 void reads_expect_seeds(struct model *model, uint64_t step);
 
 /* Call it before the version in the slot that is being written is published. */

@@ -2,6 +2,7 @@
  * What there is of a model, in memory and on disk, newest first: for `emactl history`.
  */
 #include "daemon/core/model/model.h"
+#include "daemon/core/model/scores.h"
 #include "daemon/core/report/report.h"
 #include "daemon/core/report/report_json.h"
 
@@ -127,6 +128,23 @@ static json_t *change_rows(bool *whole, const struct model *model)
 	return rows;
 }
 
+/* What a job on another number of nodes needs to recognize its state (model/reads.h). */
+static json_t *reads_members(bool *whole, const struct model *model)
+{
+	const struct geometry *geometry = model_newest_geometry(model);
+	const struct read_record *record = &model->reads.record;
+	json_t *reads = json_object(), *tensors = json_array(), *sums = json_array();
+
+	for (uint32_t t = 0; t < geometry->manifest->tensor_count; t++)
+		if (reads_is_witness(geometry, t, 0))
+			report_append(whole, tensors, json_string(geometry->manifest->tensors[t].name));
+	for (const struct read_version *at = record->versions; at < record->versions + record->count; at++)
+		report_append(whole, sums, json_pack("[II]", (json_int_t)at->step, (json_int_t)at->first_sum));
+	report_put(whole, reads, "tensors", tensors);
+	report_put(whole, reads, "sums", sums);
+	return reads;
+}
+
 char *report_history(const struct service *service, const struct viewer *viewer, const char *name, const struct model *model,
 		     const struct store_job *job)
 {
@@ -146,6 +164,8 @@ char *report_history(const struct service *service, const struct viewer *viewer,
 	disk_members(whole, job, root);
 	report_put(whole, root, "changes", model ? change_rows(whole, model) : json_array());
 	report_put(whole, root, "continued_by", model ? report_continued(&model->facts) : json_null());
+	if (newest && model->reads.record.count > 0 && !scores_are_empty(model->facts.scores))
+		report_put(whole, root, "reads", reads_members(whole, model));
 	report_runs_members(whole, service, viewer, name, root);
 	report_put(whole, root, "scored", report_scored_versions(whole, service, viewer, name, model));
 	report_disk_members(whole, service, viewer, name, root);

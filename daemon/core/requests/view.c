@@ -8,11 +8,11 @@
 
 #include "daemon/core/model/model.h"
 #include "daemon/core/catalog/steps.h"
+#include "daemon/core/lifecycle/read_notes.h"
 #include "daemon/core/requests/call.h"
 #include "daemon/core/requests/excerpt.h"
 #include "daemon/core/requests/resolve.h"
 #include "daemon/core/requests/stored.h"
-#include "daemon/core/store/read_notes.h"
 
 int call_profile(struct call *call, const struct model *model, const struct geometry *geometry, uint32_t *ret_index)
 {

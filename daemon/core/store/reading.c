@@ -113,7 +113,7 @@ static void found(struct service *service, const struct instant *now, struct mod
 	const bool has_advanced = generation_compare(&job->find.name, &reading->checkpoint) != 0;
 
 	reading->checkpoint = job->find.name;
-	reading->reads = job->find.reads;
+	reading->reads = job->reads;
 	if (job->status != 0 || !job->find.manifest) {
 		step_end(service, now, model, job, job->status != 0 && has_advanced ? READING_REFUSED : READING_END);
 		return;

@@ -8,6 +8,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <unistd.h>
 
 #include "daemon/core/common/retention.h"
 #include "daemon/io/store/checkpoint_directory.h"
@@ -222,5 +223,6 @@ int files_checkpoints_delete(const struct files_place *place, int model, struct 
 			code = files_checkpoint_delete(place, model, name, reason);
 	}
 	free(names.items);
+	(void)unlinkat(model, FILES_READS, 0);
 	return code;
 }

@@ -61,7 +61,7 @@ void files_job_run(const struct files_place *place, struct store_job *job)
 		[JOB_REMOVE] = files_name_remove,
 		[JOB_DELETE] = files_directories_delete,
 		[JOB_THIN] = files_run_thin,
-		[JOB_NOTE_READS] = files_reads_write,
+		[JOB_NOTE_READS] = files_reads_note,
 	};
 	struct reason ignored;
 
@@ -208,7 +208,7 @@ void files_submit(struct files *files, struct store_job *job)
 	const char *key = job->kind == JOB_FETCH ? job->fetch.key : job->base;
 
 	/* A checkpoint may take minutes, and the job may be killed right after it has saved what it has read. */
-	if (job->kind == JOB_NOTE_READS)
+	if (job->kind == JOB_NOTE_READS && job->reads_action != READS_CREATE)
 		key = "%reads";
 	job->work = (struct work){.run = job_run, .done = job_done, .key = key, .is_bulk = writes};
 	work_queue_submit(renews ? files->renewals : files->queue, &job->work);

@@ -12,6 +12,7 @@
 #include "daemon/core/store/read_policy.h"
 #include "daemon/io/store/checkpoint_directory.h"
 #include "daemon/io/store/read.h"
+#include "daemon/io/store/recovery.h"
 #include "proto/format/image.h"
 #include "proto/format/safetensors.h"
 
@@ -214,6 +215,8 @@ int files_checkpoint_open(const struct files_place *place, struct store_job *job
 		code = files_open(place, model.fd, job);
 	if (!code && !open->wants_file)
 		code = sizes_check(place, model.fd, job);
+	if (!code && !open->wants_file)
+		files_reads_read(model.fd, &job->reads);
 	files_directory_close(place, &model);
 	return code;
 }

@@ -4,11 +4,12 @@
 #include "daemon/io/store/recovery.h"
 
 #include <errno.h>
+#include <fcntl.h>
 #include <inttypes.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
-#include <sys/xattr.h>
+#include <unistd.h>
 
 #include "daemon/core/store/read_policy.h"
 #include "daemon/io/store/checkpoint_directory.h"
@@ -118,26 +119,48 @@ static int place_check(const struct files_place *place, struct reason *reason)
 	return code == -ENOENT ? files_gone(place, reason) : code;
 }
 
-static const char READS[] = "user.emad.reads";
+static size_t reads_bytes(const struct read_record *record)
+{
+	return offsetof(struct read_record, versions) + record->count * sizeof *record->versions;
+}
 
-int files_reads_write(const struct files_place *place, struct store_job *job)
+void files_reads_read(int model, struct read_record *ret_record)
+{
+	const int fd = openat(model, FILES_READS, O_RDONLY | O_NOFOLLOW | O_NONBLOCK | O_CLOEXEC);
+	const ssize_t bytes = fd < 0 ? -1 : read(fd, ret_record, sizeof *ret_record);
+
+	if (bytes < 0 || ret_record->count > READ_COUNT_MAX || (size_t)bytes < reads_bytes(ret_record))
+		ret_record->run_id = ret_record->count = 0;
+	if (fd >= 0)
+		close(fd);
+}
+
+/* Writes in place, so that the directory does not change, and a kill leaves a record. flags: O_CREAT or 0. */
+static int reads_write(int model, int flags, const struct read_record *record)
+{
+	const int fd = openat(model, FILES_READS, flags | O_WRONLY | O_NOFOLLOW | O_NONBLOCK | O_CLOEXEC, 0600);
+	bool is_written;
+
+	if (fd < 0)
+		return -errno;
+	is_written = write(fd, record, reads_bytes(record)) == (ssize_t)reads_bytes(record);
+	if (close(fd) == 0 && is_written)
+		return 0;
+	(void)unlinkat(model, FILES_READS, 0); /* It may have reads of steps that were abandoned since. */
+	return -EIO;
+}
+
+int files_reads_note(const struct files_place *place, struct store_job *job)
 {
 	struct files_directory model;
 	int code = files_model_open(place, job->directory, &model, &job->reason);
 
-	if (!code && fsetxattr(model.fd, READS, &job->reads, sizeof job->reads, 0) != 0) {
-		code = -errno;
-		(void)fremovexattr(model.fd, READS); /* An outdated record would pass for a complete one. */
-	}
+	if (!code && job->reads_action == READS_FETCH)
+		files_reads_read(model.fd, &job->reads);
+	else if (!code)
+		code = reads_write(model.fd, job->reads_action == READS_CREATE ? O_CREAT : 0, &job->reads);
 	files_directory_close(place, &model);
 	return code;
-}
-
-static void reads_read(int model, struct read_record *ret_record)
-{
-	if (fgetxattr(model, READS, ret_record, sizeof *ret_record) != sizeof *ret_record ||
-	    ret_record->count > READ_COUNT_MAX)
-		*ret_record = (struct read_record){.count = 0};
 }
 
 int files_checkpoint_find(const struct files_place *place, struct store_job *job)
@@ -155,7 +178,7 @@ int files_checkpoint_find(const struct files_place *place, struct store_job *job
 		code = code && job->find.expects_root ? place_check(place, &job->reason) : 0;
 	} else if (!code) {
 		job->find.name = *chosen;
-		reads_read(model.fd, &job->find.reads);
+		files_reads_read(model.fd, &job->reads);
 		code = checkpoint_inspect(place, model.fd, job);
 	}
 	files_directory_close(place, &model);

@@ -8,10 +8,14 @@
 
 #include "daemon/io/store/place.h"
 
+struct read_record;
 struct store_job;
+
+/* Reads the record in a model's directory. It is empty if there is none. */
+void files_reads_read(int model, struct read_record *ret_record);
 
 /* JOB_FIND, JOB_READ, JOB_QUARANTINE, JOB_NOTE_READS */
 int files_checkpoint_find(const struct files_place *place, struct store_job *job);
 int files_checkpoint_read(const struct files_place *place, struct store_job *job);
 int files_checkpoint_quarantine(const struct files_place *place, struct store_job *job);
-int files_reads_write(const struct files_place *place, struct store_job *job);
+int files_reads_note(const struct files_place *place, struct store_job *job);

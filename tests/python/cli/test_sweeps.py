@@ -66,7 +66,7 @@ class Sweep:
 
     def files(self, directory: Path | None = None) -> dict[str, int]:
         top = directory or self.state
-        paths = (path for kind in ("checkpoints", "snapshots") for path in top.glob(f"{kind}/**/*") if path.is_file())
+        paths = (path for kind in ("checkpoints", "snapshots") for path in top.glob(f"{kind}/**/[!.]*") if path.is_file())
         return {str(path.relative_to(top)): path.stat().st_size for path in paths}
 
     def stored_bytes(self) -> int:

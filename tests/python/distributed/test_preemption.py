@@ -413,6 +413,32 @@ def test_a_job_that_is_killed_with_its_daemons_and_stays_on_its_hosts_keeps_its_
 
 @pytest.mark.long
 @pytest.mark.parametrize("parallelism", ["fsdp", "ddp"])
+@pytest.mark.parametrize(("before", "after"), [("a", "b"), ("ab", "cd"), ("ab", "c"), ("a", "bc")])
+def test_on_a_shared_home_other_hosts_recognize_a_state_that_names_no_run(tmp_path, before, after, parallelism):
+    cluster, one_profile = Cluster(tmp_path, "home"), {"parallelism": parallelism, "options": {"every": 1}}
+    cluster.launch(Launch(before, 0, 24, saves=(20,), scores={8: 0.5, 16: 0.1}, is_killed=True, **one_profile))
+    cluster.launch(Launch(after, 20, 28, scores={28: 0.7}, **one_profile))
+    assert cluster.read("export", "--best", "loss", "-o", tmp_path / "best")[0]["step"] == 16
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("has_left", [False, True])
+@pytest.mark.parametrize(("before", "after"), [("a", "ab"), ("ab", "a"), ("ab", "abc"), ("ab", "ba"), ("cba", "a")])
+def test_in_another_sharding_the_step_alone_proves_nothing(tmp_path, before, after, has_left):
+    """The hosts x and y compute the steps after 12 again, and replace the checkpoint of step 20."""
+    cluster, one_profile = Cluster(tmp_path, "local"), {"options": {"every": 1}}
+    cluster.launch(Launch(before, 0, 24, saves=(12, 20), scores={8: 0.5, 16: 0.1}, is_killed=True, **one_profile))
+    if has_left:
+        cluster.launch(Launch("xy", 12, 20, data=dict.fromkeys(range(13, 21), 1), saves=(20,), **one_profile))
+    for _ in range(2):
+        cluster.launch(Launch(after, 20, 28, scores={28: 0.7}, **one_profile))
+    manifests = sorted(cluster.state_of("a", 0).glob("**/checkpoints/run%net/*/manifest.json"))
+    assert json.loads(manifests[-1].read_text()).get("unproven_step", 0) == (19 if has_left else 0)
+    assert cluster.read("export", "--best", "loss", "-o", tmp_path / "best")[0]["step"] == (8 if has_left else 16)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("parallelism", ["fsdp", "ddp"])
 def test_a_run_on_a_shared_home_can_be_pruned_and_is_copied_unless_it_is_sharded(tmp_path, parallelism):
     cluster = Cluster(tmp_path, "home")
     cluster.launch(Launch("ab", 0, 16, parallelism, scores={4: 3, 8: 2, 12: 1}, written={16: (0, 1)}))

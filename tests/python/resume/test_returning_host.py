@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-import os
+import copy
+import shutil
 import struct
 import time
 import warnings
@@ -17,21 +18,25 @@ import torch
 from conftest import WAIT_SECONDS, DaemonProcess
 from users_script import HALF, Script
 
-NAME, BEST, LAST, READS = "net", 4, 12, "user.emad.reads"
+NAME, BEST, LAST, READS = "net", 4, 12, ".reads"
 LOSSES = {BEST: 0.1, 8: 0.5, 10: 0.6}
 
 
-def job(host: Host, checkpoint: Any = None) -> Script:
+def job(host: Host, checkpoint: Any = None, **options: Any) -> Script:
     """Its steps are so small that a loaded EMA resembles the run's."""
-    return Script(
-        host.client, NAME, optimizer=lambda values, lr: torch.optim.Adam(values, lr / 20), checkpoint=checkpoint
-    )
+
+    def optimizer(values: Any, lr: float) -> torch.optim.Optimizer:
+        return torch.optim.Adam(values, lr / 20)
+
+    return Script(host.client, NAME, optimizer=optimizer, checkpoint=checkpoint, **options)
 
 
 class Host:
     def __init__(self, directory: Path) -> None:
         directory.mkdir()
-        self.daemon, self.run = DaemonProcess(directory), directory / "state" / "checkpoints" / NAME
+        self.segments, self.run = directory / "segments", directory / "state" / "checkpoints" / NAME
+        self.segments.mkdir(0o700)
+        self.daemon = DaemonProcess(directory, f"[daemon]\nsegments-dir={self.segments}\n")
         self.start()
 
     def start(self) -> None:
@@ -39,19 +44,27 @@ class Host:
         self.client = emad.Client(self.daemon.url, WAIT_SECONDS)
 
     def end_job(self, trainer: Any, end: str, last_read: int = max(LOSSES)) -> None:
-        """A crash loses the steps after the best one, whose score has written the last checkpoint."""
-        if end == "crashed":
+        """A crash loses the steps after the best one, whose score has written the last checkpoint.
+
+        "killed" leaves the memory to the next daemon. "upgraded" leaves no record of reads, like earlier releases.
+        """
+        if end in ("crashed", "killed"):
             due = time.monotonic() + WAIT_SECONDS
-            step = struct.pack("Q", last_read)
-            while READS not in os.listxattr(self.run) or step not in os.getxattr(self.run, READS):
+            step, reads = struct.pack("Q", last_read), self.run / READS
+            while not (reads.exists() and step in reads.read_bytes()[16:]):
                 assert time.monotonic() < due
                 time.sleep(0.01)
             self.daemon.kill()
         with warnings.catch_warnings(), contextlib.suppress(emad.Error):
             warnings.simplefilter("ignore")
             trainer.close()
-        if end == "stopped":
+        if end in ("stopped", "upgraded"):
             assert self.daemon.stop() == 0
+        if end == "upgraded":
+            (self.run / READS).unlink()
+        if end not in ("kept", "killed"):
+            shutil.rmtree(self.segments)
+            self.segments.mkdir(0o700)
         if end != "kept":
             self.client.close()
             self.start()
@@ -99,7 +112,7 @@ def restore(host: Host, schedule: str, dtype: torch.dtype, step: int, values: to
         trainer.push(step + 1, weights(step + 1, dtype), wait=True)
 
 
-@pytest.mark.parametrize("end", ["kept", "stopped", "crashed"])
+@pytest.mark.parametrize("end", ["kept", "stopped", "crashed", "killed"])
 @pytest.mark.parametrize(
     ("schedule", "dtype", "saved_as"),
     [
@@ -119,7 +132,7 @@ def test_a_trainer_that_seeds_what_it_has_read_keeps_its_best(
     assert host.best() == BEST
 
 
-@pytest.mark.parametrize("end", ["kept", "stopped", "crashed"])
+@pytest.mark.parametrize("end", ["kept", "stopped", "crashed", "killed", "upgraded"])
 @pytest.mark.parametrize("step", [6, 8, LAST, 20])
 def test_a_trainer_that_seeds_other_values_is_refused_an_earlier_best(host: Host, end: str, step: int) -> None:
     saved = push_all(host, HALF, torch.float32, end)
@@ -131,15 +144,42 @@ def test_a_trainer_that_seeds_other_values_is_refused_an_earlier_best(host: Host
     assert host.best() is None
 
 
+def test_the_newest_version_needs_no_record(host: Host) -> None:
+    weights_of_last = weights(LAST, torch.float32)["w"]
+    push_all(host, "constant:decay=0", torch.float32, "upgraded")
+    restore(host, "constant:decay=0", torch.float32, LAST, weights_of_last)
+    assert host.best() == BEST
+
+
+def test_a_profile_that_is_taken_from_this_host_proves_no_other(host: Host) -> None:
+    profiles = {"ema": HALF, "slow": "constant:decay=0.9"}
+    with host.client.trainer(NAME, weights(0, torch.float32), profiles=profiles) as trainer:
+        trainer.push(BEST, weights(BEST, torch.float32), wait=True)
+        with host.client.view(NAME, "slow") as view:
+            slow = view.tensor("w").clone()
+            view.score(loss=0.1)
+    with host.client.trainer(NAME, {"w": slow}, profiles=profiles, start_step=8, rewind="restore") as trainer:
+        trainer.seed("ema", weights(8, torch.float32), updates=8, step=8)
+        trainer.seed("slow", {"w": slow}, updates=8, step=8)
+        trainer.push(9, weights(9, torch.float32), wait=True)
+    assert host.best() is None
+
+
+def test_a_removed_run_leaves_no_record(host: Host) -> None:
+    push_all(host, HALF, torch.float32, "killed")
+    host.client.remove(NAME)
+    assert not list(host.run.parent.iterdir())
+
+
 def test_a_read_at_every_step_does_not_displace_that_of_a_validation(host: Host) -> None:
     trainer, saved = host.client.trainer(NAME, weights(0, torch.float32), profiles={"ema": HALF}), {}
-    for step in range(1, 201):
+    for step in range(1, 601):
         trainer.push(step, weights(step, torch.float32), wait=True)
         with host.client.view(NAME) as view:
             saved[step] = view.tensor("w").clone()
             if step in LOSSES:
                 view.score(loss=LOSSES[step])
-    host.end_job(trainer, "crashed", last_read=200)
+    host.end_job(trainer, "crashed", last_read=600)
     restore(host, HALF, torch.float32, 8, saved[8])
     assert host.best() == BEST
 
@@ -151,9 +191,9 @@ def test_a_read_of_an_abandoned_step_proves_nothing(host: Host) -> None:
     assert host.best() is None
 
 
-def train_all(host: Host, end: str) -> dict[int, dict[str, Any]]:
+def train_all(host: Host, end: str, **options: Any) -> dict[int, dict[str, Any]]:
     """Saves as YOLO does: the averaged module in half precision."""
-    script, saved = job(host), {}
+    script, saved = job(host, **options), {}
     for step in range(1, LAST + 1):
         checkpoint = script.train(step, step)
         if step in LOSSES:
@@ -175,6 +215,41 @@ def test_a_class_keeps_its_best_only_for_a_state_of_this_host(host: Host, end: s
     script.train(9, 9)
     script.end()
     assert host.best() == (BEST if is_own else None)
+
+
+@pytest.mark.parametrize("options", [{}, {"posthoc": 4}])
+def test_the_weights_prove_a_state_without_a_record(host: Host, options: dict[str, Any]) -> None:
+    checkpoint = train_all(host, "upgraded", **options)[10]
+    script = job(host, checkpoint, **options)
+    script.ema.ema.load_state_dict(checkpoint["ema"])
+    script.ema.updates = 10
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", emad.ResumeWarning)  # The state lacks the profiles of posthoc=.
+        script.train(11, 11)
+    script.end()
+    assert host.best() == BEST
+
+
+def test_a_state_that_names_its_run_returns_to_it_from_another_host(host: Host, tmp_path: Path) -> None:
+    def launch(where: Host, checkpoint: Any, losses: dict[int, float], last: int) -> dict[int, dict[str, Any]]:
+        script, saved = job(where, checkpoint), {}
+        if checkpoint:
+            script.ema.load_state_dict(checkpoint["ema"])
+        for step in range(script.ema.updates + 1, last + 1):
+            saved[step] = {**script.train(step, step), "ema": copy.deepcopy(script.ema.state_dict())}
+            if step in losses:
+                script.ema.score(loss=losses[step])
+        script.end()
+        return saved
+
+    early, other = launch(host, None, {BEST: 0.5, 8: 0.1}, 9)[6], Host(tmp_path / "b")
+    try:
+        late = launch(other, {**early, "model": {key: 1.01 * one for key, one in early["model"].items()}}, {}, 10)[10]
+    finally:
+        other.client.close()
+        other.daemon.kill()
+    launch(host, late, {LAST: 0.7}, LAST)
+    assert host.best() == BEST
 
 
 def test_the_weights_of_a_lost_step_that_was_read_resume_by_name(host: Host) -> None:

@@ -82,7 +82,7 @@ def test_the_size_of_snapshots_is_right_when_the_tensors_have_changed(process):
                 until(lambda: not client.show(NAME)["snapshot_pending"])
         until(lambda: client.show(NAME)["checkpoint"]["step"] == steps[-1])
         files = [path for path in (process.directory / "state").glob("*/net/**/*") if path.is_file()]
-        assert client.show(NAME)["disk_bytes"] == sum(path.stat().st_size for path in files)
+        assert client.show(NAME)["disk_bytes"] == sum(path.stat().st_size for path in files if path.name != ".reads")
 
     with emad.Client(process.url) as client:
         train(1, range(1, 6))

@@ -125,7 +125,7 @@ def test_remove_reports_what_has_left_the_disk_and_what_stays(process, client, r
         files = (
             path for part in ("checkpoints", "snapshots") for path in (process.directory / "state" / part).rglob("*")
         )
-        return sum(path.stat().st_size for path in files if path.is_file())
+        return sum(path.stat().st_size for path in files if path.is_file() and path.name != ".reads")
 
     earlier = attempt(client, 100, best=3, mark=2)
     attempt(client, 200, best=5)

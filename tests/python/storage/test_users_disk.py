@@ -67,7 +67,7 @@ class Host:
         paths = [
             path for kind in ("checkpoints", "snapshots") for path in self.state.glob(f"{kind}/{NAMES[uid]}*/**/*")
         ]
-        return sum(path.stat().st_size for path in paths if path.is_file())
+        return sum(path.stat().st_size for path in paths if path.is_file() and path.name != ".reads")
 
     def runs(self, uid):
         return sorted({path.parent.name for path in self.state.glob(f"checkpoints/{NAMES[uid]}*/0*")})

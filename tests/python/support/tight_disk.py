@@ -61,23 +61,11 @@ class Disk:
 
     def limit_files(self, count=0):
         """Allows so many more files. As under a quota, writes then fail although df shows room."""
-        # tmpfs counts extended attributes as files. The daemon sets one in the background, or else removes it.
-        for _ in range(10):
-            self._remove_reads()
+        for _ in range(2):  # The daemon may create a run's .reads meanwhile.
             disk = os.statvfs(self.path)
             limit = disk.f_files - disk.f_ffree + count
             done = subprocess.run(["mount", "-o", f"remount,nr_inodes={limit}", self.path], check=False)
-            if done.returncode == 0 and not self._remove_reads():
-                return
         done.check_returncode()
-
-    def _remove_reads(self):
-        removed = 0
-        for path in self.state.glob("checkpoints/*"):
-            with contextlib.suppress(OSError):
-                os.removexattr(path, "user.emad.reads")
-                removed += 1
-        return removed
 
     @contextlib.contextmanager
     def snapshot(self):

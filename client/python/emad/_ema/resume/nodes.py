@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections import Counter
-from collections.abc import Sequence
+from collections import ChainMap, Counter
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -18,7 +18,7 @@ import torch
 from ..._errors import Error
 from ..._group import lineage
 from ..._models import resemblance
-from ..._ranks.node_boxes import STEPS, NodeBox, box_of, parts_of, values_in
+from ..._ranks.node_boxes import STEPS, NodeBox, Parts, box_of, parts_of, values_in
 from ..session import Session
 from ..source import Tensors
 from .decision import Facts, Match, Run, weakest
@@ -73,6 +73,34 @@ def better_archived(current: Run, archived: Sequence[Run]) -> Run | None:
     return next((run for run in archived if run.lineage == "same" or run.match is not Match.NONE), None)
 
 
+def was_read(session: Session, loaded: Tensors, step: int) -> bool:
+    """Whether this node's daemon has given out its former shard of a loaded state. This is a collective.
+
+    The daemon cannot tell from the shard that the node has now. See "Branches" in PROTOCOL.md.
+    """
+    topology, parts = session.topology, parts_of(loaded)
+    boxes: list[NodeBox] = []
+    rows: list[list[int]] = []
+    with contextlib.suppress(Error, LookupError), session.client.view(session.name, part=True) as view:
+        reads = session.history()["reads"]
+        boxes, rows = [box_of(name, tuple(view.tensor(name).shape)) for name in reads["tensors"]], reads["sums"]
+    wanted = set().union(*topology.gather("list the stored shards", boxes if topology.rank == 0 else []))
+    mine = {
+        box: int(value.float().reshape(1).view(torch.int32)) % 2**32
+        for box in wanted
+        for _, value in values_in(box.offset, (1,) * len(box.shape), _same_shape(parts, box))
+    }
+    bits, checksum = ChainMap(*topology.gather("compare the loaded state_dict with the stored shards", mine)), 0
+    for box in boxes:
+        checksum = (checksum ^ checksum >> 15 ^ bits.get(box, 0)) * 0x9E3779B1 % 2**32
+    # Values that other steps have too, such as frozen ones, prove nothing.
+    return {at for at, found in rows if found == checksum} == {step}
+
+
+def _same_shape(parts: Mapping[str, Parts], box: NodeBox) -> Parts:
+    return [part for part in parts.get(box.tensor, ()) if part[0].shape == box.shape]
+
+
 def _at_common_step(facts: Facts, runs: Sequence[Run]) -> Run:
     """Describes the run as it will be once all nodes have rolled back to the newest step that they all have."""
     run = replace(weakest(runs), branches=max(runs, key=lambda run: run.published).branches)
@@ -114,8 +142,7 @@ def _similar_runs(session: Session, current: Run, loaded: Tensors) -> set[str]:
     for run, samples in topology.gather("compare the loaded state_dict with each node's stored EMA", mine):
         for box, numbers in samples:
             stored = torch.tensor(numbers, dtype=torch.float64, device="cpu")
-            own = [part for part in parts.get(box.tensor, ()) if part[0].shape == box.shape]
-            for place, values in values_in(box.offset, box.extent, own):
+            for place, values in values_in(box.offset, box.extent, _same_shape(parts, box)):
                 votes[run] += resemblance.vote(stored[place], values)
     every = topology.gather("find the stored runs that resemble the model's weights", votes)
     return {run for theirs in every for run in theirs if sum(one[run] for one in every) > 0}

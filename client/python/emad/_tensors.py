@@ -413,7 +413,6 @@ def check_names(sources: "list[Source]", tensors: Dict[str, Any]) -> None:
 
 
 @functools.lru_cache(maxsize=1024)
-@functools.lru_cache(maxsize=1024)
 def strides_of(shape: tuple[int, ...]) -> tuple[int, ...]:
     """Returns the strides of a contiguous tensor."""
     return tuple(math.prod(shape[axis + 1 :]) for axis in range(len(shape)))

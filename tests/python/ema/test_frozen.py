@@ -2,6 +2,7 @@
 
 import contextlib
 import copy
+import mmap
 import os
 import resource
 
@@ -199,11 +200,18 @@ def test_a_write_is_averaged_at_once_where_the_kernel_does_not_watch_pages(clien
         assert torch.equal(ema.ema["second"].weight, model["second"].weight)
 
 
-def test_a_write_by_another_process_is_found_in_time(client, name):
-    model = make_model(rows=9000).share_memory()
-    values = model["second"].weight.numpy()
+@pytest.mark.parametrize("is_shared_by_pytorch", [True, False])
+def test_a_write_by_another_process_is_found(client, name, is_shared_by_pytorch):
+    """It is found at once after share_memory(), and in time in memory that the script has mapped."""
+    model = make_model(rows=9000)
+    weight = model["second"].weight
+    if is_shared_by_pytorch:
+        model.share_memory()
+    else:
+        weight.data = torch.frombuffer(mmap.mmap(-1, 4 * weight.numel()), dtype=weight.dtype).view_as(weight)
+    values = weight.numpy()
     with emad.torch.ModelEMA(model, schedule="constant:decay=0", client=client, name=name) as ema:
-        for step in range(20):
+        for step in range(7 if is_shared_by_pytorch else 20):
             if step == 6:
                 if (child := os.fork()) == 0:
                     values[4321, 0] += 1

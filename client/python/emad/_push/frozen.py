@@ -44,7 +44,8 @@ class Frozen:
                 is_frozen = type(tensor) is torch.nn.Parameter and not tensor.requires_grad
             else:
                 is_frozen = isinstance(whole, torch.nn.Parameter) and not whole.requires_grad
-            if is_frozen and not tensor.is_inference():
+            # The kernel does not tell what other processes write after share_memory().
+            if is_frozen and not (tensor.is_inference() or (tensor.is_cpu and tensor.is_shared())):
                 writes = tensor._version, 0 if whole is None else whole._version  # noqa: SLF001
                 found[index] = hash((self._salt, writes, tensor.data_ptr())) | 1
                 frozen_bytes += size

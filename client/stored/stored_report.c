@@ -69,7 +69,6 @@ static json_t *dropped_rows(const struct stored_checkpoint *checkpoint)
 	return NULL;
 }
 
-/* A node's doubt about its earlier steps is settled by a node that had the run after them (stored_run_has_step). */
 static json_t *unproven_step(const struct stored_run *run)
 {
 	const struct stored_node *const end = run->nodes + run->node_count;
@@ -79,8 +78,7 @@ static json_t *unproven_step(const struct stored_run *run)
 		uint64_t step = node->head && node->role != ROLE_UNRELATED ? node->head->manifest->unproven_step : 0;
 
 		for (const struct stored_node *other = run->nodes; other < end; other++)
-			if (other->head && other->head->manifest->unproven_step < step &&
-			    other->head->name.step >= step)
+			if (step > 0 && stored_run_settles(other, node, step))
 				step = 0;
 		last = step > last ? step : last;
 	}

@@ -237,6 +237,24 @@ bool stored_run_has_step(const struct stored_run *run, const struct stored_node 
 	return true;
 }
 
+bool stored_run_settles(const struct stored_node *other, const struct stored_node *node, uint64_t step)
+{
+	const struct lineage *own = lineage_of(node->head), *theirs;
+
+	if (!other->head || other->head->manifest->unproven_step >= step || first_step_of(other) >= step ||
+	    other->head->name.step < step)
+		return false;
+	theirs = lineage_of(other->head);
+	/* A node that has stopped in one of the launches before that step knows no more than the one that doubts. */
+	for (uint32_t i = 0; theirs->count > 0 && i + 1 < own->count; i++) {
+		if (own->branches[i].id == theirs->branches[theirs->count - 1].id)
+			return false;
+		if (own->branches[i].last_step >= step)
+			break;
+	}
+	return true;
+}
+
 bool stored_run_has_nodes(const struct stored_run *run)
 {
 	uint32_t count = 0;

@@ -45,6 +45,9 @@ bool stored_run_steps(const struct stored_run *run, const struct stored_node *no
  */
 bool stored_run_has_step(const struct stored_run *run, const struct stored_node *node, uint64_t step);
 
+/* Returns whether `other` shows what has become of the steps up to `step`, which `node` has no proof of. */
+bool stored_run_settles(const struct stored_node *other, const struct stored_node *node, uint64_t step);
+
 /*
  * Returns whether the run has at least as many directories as shards. If it does, a missing shard may only mean that a
  * node lags.

@@ -399,6 +399,31 @@ def test_a_host_that_may_have_missed_a_launch_refuses_an_earlier_best(tmp_path, 
 
 
 @pytest.mark.long
+def test_hosts_that_were_not_in_the_missed_launch_do_not_vouch_for_an_earlier_best(tmp_path):
+    """Only c knows that step 16 was abandoned: b has left before, and x has joined afterwards."""
+    cluster, ddp = Cluster(tmp_path, "local"), {"parallelism": "ddp", "options": {"every": 1}}
+    cluster.launch(Launch("ab", 0, 24, saves=(12,), scores={8: 0.5, 16: 0.1}, written={24: [1]}, is_killed=True, **ddp))
+    cluster.launch(Launch("c", 12, 24, data=dict.fromkeys(range(13, 25), 1), saves=(24,), **ddp))
+    cluster.launch(Launch("ax", 24, 28, data=dict.fromkeys(range(25, 29), 1), scores={28: 0.7}, **ddp))
+    for hosts in ("ab", "ax", "abx", "abcx"):
+        for host in hosts:
+            shutil.copytree(cluster.state_of(host, 0), tmp_path / f"from-{hosts}" / host)
+        words = [
+            "export",
+            NAME,
+            "--best",
+            "loss",
+            "--json",
+            "-o",
+            tmp_path / "best",
+            "--from",
+            tmp_path / f"from-{hosts}",
+        ]
+        done = subprocess.run([BUILD / "emactl", *words], capture_output=True, text=True, check=False)
+        assert json.loads(done.stdout)["step"] == 8 if "c" in hosts else "other hosts" in done.stderr, done
+
+
+@pytest.mark.long
 @pytest.mark.parametrize(("hosts", "parallelism"), [("a", "ddp"), ("ab", "ddp"), ("ab", "fsdp")])
 def test_a_job_that_is_killed_with_its_daemons_and_stays_on_its_hosts_keeps_its_best(tmp_path, hosts, parallelism):
     cluster, scores = Cluster(tmp_path, "local"), {8: 0.1, 16: 0.5}

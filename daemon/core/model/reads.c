@@ -142,7 +142,7 @@ void reads_expect_seeds(struct model *model, uint64_t step)
 	/* What is in memory needs no record, which may be lost, or which an earlier release has not kept. */
 	slot_note(model, model_slot_of(model, step));
 	slot_note(model, model->versions.current);
-	reads->doubted_before = model->facts.unproven_step <= step ? model->facts.unproven_step : 0;
+	reads->doubted_before = facts_unproven_at(&model->facts, step);
 	reads->doubted_step = scores_have(model->facts.scores, step) ? step : step - 1;
 	reads->seeded_profile = -1;
 }

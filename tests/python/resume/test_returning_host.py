@@ -191,6 +191,17 @@ def test_a_read_of_an_abandoned_step_proves_nothing(host: Host) -> None:
     assert host.best() is None
 
 
+@pytest.mark.parametrize(("step", "best"), [(8, BEST), (21, None)])
+def test_a_doubt_ends_only_if_the_run_goes_back_behind_it(host: Host, step: int, best: int | None) -> None:
+    saved = push_all(host, HALF, torch.float32, "kept")
+    restore(host, HALF, torch.float32, 20, saved[8] * 1.01)
+    with host.client.view(NAME, "ema") as view:
+        saved[21] = view.tensor("w").clone()
+    restore(host, HALF, torch.float32, 30, saved[8] * 1.02)
+    restore(host, HALF, torch.float32, step, saved[step])
+    assert host.best() == best
+
+
 def train_all(host: Host, end: str, **options: Any) -> dict[int, dict[str, Any]]:
     """Saves as YOLO does: the averaged module in half precision."""
     script, saved = job(host, **options), {}

@@ -66,8 +66,8 @@ class Sweep:
 
     def files(self, directory: Path | None = None) -> dict[str, int]:
         top = directory or self.state
-        paths = (path for kind in ("checkpoints", "snapshots") for path in top.glob(f"{kind}/**/[!.]*") if path.is_file())
-        return {str(path.relative_to(top)): path.stat().st_size for path in paths}
+        paths = (path for kind in ("checkpoints", "snapshots") for path in top.glob(f"{kind}/**/[!.]*"))
+        return {str(path.relative_to(top)): path.stat().st_size for path in paths if path.is_file()}
 
     def stored_bytes(self) -> int:
         """Counts a file with several hard links once."""

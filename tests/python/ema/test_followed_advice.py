@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import ast
 import contextlib
+import copy
 import functools
 import os
 import re
@@ -32,6 +33,7 @@ from ports import free_port
 from test_disk_warnings import break_disk, told
 from test_network import Secure, token_files  # noqa: F401
 from test_own_daemon import sockets_of
+from users_script import Script, whole
 
 NAMES = ["net", "my runs/net", "-lr 0.1"]
 WEIGHTS = {"w": np.zeros(2**15, np.float32)}
@@ -259,6 +261,27 @@ def test_rollback_restores_the_run_that_a_rerun_has_archived(shell, client, capl
         Training("ModelEMA", seed, name=name, client=client).train(steps).ema.close()
     shell.follow(" ".join(told(caplog)), "rollback")
     assert client.show(name)["step"] == 3
+
+
+@pytest.mark.parametrize(
+    ("dtype", "last", "options"), [(torch.float16, 8, {"updates": 8}), (None, 10, {"updates": 8, "rewind": "back"})]
+)
+def test_a_job_that_has_started_a_new_ema_continues_the_restored_run(shell, client, recwarn, dtype, last, options):
+    shell.add_namesake("net")
+    first = Script(client, "net")
+    checkpoint = first.train(1, 8)
+    first.train(9, last)
+    first.end()
+    checkpoint["model"] = {key: value.to(dtype) for key, value in checkpoint["model"].items()}
+    thrown_away = Script(client, "net", checkpoint=copy.deepcopy(checkpoint))
+    thrown_away.train(9, 9)
+    thrown_away.end()
+    text = " ".join(str(one.message) for one in recwarn)
+    assert all(f"{key}=" in text.partition("Once that run is restored")[2] for key in options)
+    shell.follow(text, "rollback")
+    resumed = Script(client, "net", checkpoint=checkpoint, **options)
+    resumed.train(9, 11)
+    torch.testing.assert_close(resumed.end(), whole(client, "net", 11), rtol=0, atol=2e-3)
 
 
 def test_rollback_restores_a_checkpoints_run_that_the_job_could_not(shell, client, monkeypatch, recwarn):

@@ -66,6 +66,8 @@ TABLE = {
         (Facts("use", EARLIER, updates=5), Action.ROLL_BACK, Reason.EARLIER_WEIGHTS, 5, 4),
     "initial weights start a new run":
         (Facts("use", Run(8, Match.INITIAL)), Action.START_NEW, Reason.INITIAL_WEIGHTS, 0, 0),
+    "a step that the script names does not continue a run that began with these weights":
+        (Facts("use", Run(8, Match.INITIAL), updates=40), Action.START_NEW, Reason.NO_EARLIER_VERSION, 40, 0),
     "unknown weights start a new run":
         (Facts("use", UNKNOWN, optimizer="fresh"), Action.START_NEW, Reason.OTHER_WEIGHTS, 0, 0),
     "similar weights with far more optimizer steps start a new run":

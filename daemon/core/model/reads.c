@@ -54,7 +54,6 @@ static bool version_sample(const struct model *model, uint32_t slot, uint32_t pr
 	const struct manifest *manifest = geometry->manifest;
 	const uint64_t most = SAMPLE_COUNT / manifest->tensor_count + 1;
 	const uint8_t *base = model_slot_memory(model, slot)->base;
-	uint32_t firsts[READ_SUM_COUNT] = {0};
 	bool has_any = false;
 
 	*ret_version = (struct read_version){.step = model->versions.slots[slot]->step};
@@ -68,10 +67,9 @@ static bool version_sample(const struct model *model, uint32_t slot, uint32_t pr
 			sums_add(ret_version->sums, at->dtype,
 				 base + at->offset + all / count * i * dtype_bytes(at->dtype));
 		if (reads_is_witness(geometry, t, profile))
-			sums_add(firsts, at->dtype, base + at->offset);
+			sums_add(ret_version->first_sums, at->dtype, base + at->offset);
 		has_any = true;
 	}
-	ret_version->first_sum = firsts[0];
 	return has_any;
 }
 

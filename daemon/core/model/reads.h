@@ -24,8 +24,9 @@ struct read_version {
 	uint64_t step;
 	uint32_t weights;              /* the snapshot's short sum (seen.h); 0: not known */
 	uint32_t sums[READ_SUM_COUNT]; /* of a sample of the values */
-	/* Of the float32 first values of the tensors that reads_is_witness names. Ranks of any sharding can compute it. */
-	uint64_t first_sum;
+	/* Of the first values of the tensors that reads_is_witness names. Ranks of any sharding can compute these. */
+	uint32_t first_sums[READ_SUM_COUNT];
+	uint32_t reserved;
 };
 
 /* These bytes are stored as they are, up to `count`. */
@@ -49,7 +50,7 @@ struct reads {
 /* Notes that a reader gets a profile of the version in a slot. */
 void reads_note(struct model *model, uint32_t slot, uint32_t profile);
 
-/* Whether a tensor counts in first_sum. */
+/* Whether a tensor counts in first_sums. */
 bool reads_is_witness(const struct geometry *geometry, uint32_t tensor, uint32_t profile);
 
 /* Puts the reads that an earlier daemon has stored before the model's own. It changes `stored`. */

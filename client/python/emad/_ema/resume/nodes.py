@@ -94,7 +94,7 @@ def was_read(session: Session, loaded: Tensors, step: int) -> bool:
     for box in boxes:
         checksum = (checksum ^ checksum >> 15 ^ bits.get(box, 0)) * 0x9E3779B1 % 2**32
     # Values that other steps have too, such as frozen ones, prove nothing.
-    return {at for at, found in rows if found == checksum} == {step}
+    return {at for at, *found in rows if checksum in found} == {step}
 
 
 def _same_shape(parts: Mapping[str, Parts], box: NodeBox) -> Parts:

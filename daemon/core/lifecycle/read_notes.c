@@ -53,7 +53,7 @@ void read_notes_settle(struct service *service, const struct instant *now, struc
 	if (reads->is_unfetched) {
 		job->reads_action = READS_FETCH;
 	} else {
-		/* Only a job that waits for the run's other jobs may create the file: one of those may delete the run. */
+		/* Only a job that waits for the run's other jobs may create the file: one may delete the run. */
 		job->reads_action = reads->record.run_id == model->facts.average_id ? READS_UPDATE : READS_CREATE;
 		reads->is_unwritten = false;
 		reads->record.run_id = model->facts.average_id;

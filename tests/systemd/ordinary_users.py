@@ -5,6 +5,7 @@ Alice and Bob are in the group emad, and Carol is not. The steps build on each o
 77, with a reason, where there can be no systemd of its own (host.sh).
 """
 
+import itertools
 import json
 import os
 import re
@@ -367,8 +368,13 @@ def the_page_works_once_http_is_turned_on(host):
 
 
 def runs_are_private_until_the_guides_lines_share_them(host):
-    # The service has been stopped, and only runs in memory have metrics.
-    python(host, "bob", PUSH.replace("push(1", "push(2"), "bob/net")
+    steps = itertools.count(2)
+
+    def load():
+        """Only runs in memory have metrics, and an idle run leaves it after a minute."""
+        python(host, "bob", PUSH.replace("push(1", f"push({next(steps)}"), "bob/net")
+
+    load()
     url = by(host, "bob", "emactl page").stdout.strip()
     fetch = "import sys, urllib.request; print(urllib.request.urlopen(sys.argv[1]).read())"
     reads = "show bob/net", "history bob/net", "scores bob/net", "export bob/net -o $(mktemp -d)/net.safetensors"
@@ -384,7 +390,8 @@ def runs_are_private_until_the_guides_lines_share_them(host):
             for route in routes:
                 done = python(host, user, fetch, f"{url}v1/{route}", check=False)
                 assert done.returncode == 0 if may else "403" in done.stderr, (access, user, route)
-            for route in ("v1/models", "metrics"):
+            load()
+            for route in ("metrics", "v1/models"):
                 assert ("bob/net" in python(host, user, fetch, url + route, check=False).stdout) == may, (user, route)
             assert ("bob/net" in names(host, user)) == may
     configure_access(host, "")

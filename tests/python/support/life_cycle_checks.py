@@ -325,6 +325,9 @@ def served(episode, name):
     assert {row["step"] for row in checkpoints if row["keep"]} == marks, (
         f"{name}: the marks {marks} are not in {checkpoints}"
     )
+    # A snapshot that is being written replaces the one of the step at which the run has ended before.
+    wait_until(lambda: not episode.client.show(name)["snapshot_pending"], f"the snapshots of {name} to be written")
+    history = history_of(episode, name)
     check_snapshots(episode, name, history)
     check_posthoc(episode, name, history)
 

@@ -272,6 +272,13 @@ int stored_node_init(struct stored_node *node, const char *path, const char *mod
 	return node->damage == -ENOMEM ? -ENOMEM : 0;
 }
 
+uint64_t stored_node_first_step(const struct stored_node *node)
+{
+	const struct lineage *lineage = node->head ? &node->head->manifest->lineage : NULL;
+
+	return lineage && lineage->count > 0 ? lineage->branches[0].first_step : 0;
+}
+
 void stored_node_finish(struct stored_node *node)
 {
 	stored_checkpoints_finish(&node->checkpoints);

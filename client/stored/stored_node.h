@@ -80,6 +80,9 @@ bool stored_node_exists(const char *path, const char *model);
 int stored_node_init(struct stored_node *node, const char *path, const char *model);
 void stored_node_finish(struct stored_node *node);
 
+/* Returns the step at which the run came to this node, or 0 if it has no checkpoint. */
+uint64_t stored_node_first_step(const struct stored_node *node);
+
 /*
  * Returns whether the node's newest checkpoint is `checkpoint` or descends from it. That is false for steps that a
  * resume has abandoned.

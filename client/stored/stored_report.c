@@ -72,15 +72,23 @@ static json_t *dropped_rows(const struct stored_checkpoint *checkpoint)
 static json_t *unproven_step(const struct stored_run *run)
 {
 	const struct stored_node *const end = run->nodes + run->node_count;
-	uint64_t last = 0;
+	uint64_t last = 0, settled = 0, untraced;
 
 	for (const struct stored_node *node = run->nodes; node < end; node++) {
-		uint64_t step = node->head && node->role != ROLE_UNRELATED ? node->head->manifest->unproven_step : 0;
+		const uint64_t step =
+			node->head && node->role != ROLE_UNRELATED ? node->head->manifest->unproven_step : 0;
+		uint64_t *largest = &last;
 
 		for (const struct stored_node *other = run->nodes; other < end; other++)
 			if (step > 0 && stored_run_settles(other, node, step))
-				step = 0;
-		last = step > last ? step : last;
+				largest = &settled;
+		*largest = step > *largest ? step : *largest;
+	}
+	/* The seed that a node has doubted is of that step, or of the next if the node had no score there. */
+	if (settled > last) {
+		if (stored_run_untraced(run, settled + 1, &untraced) || untraced > settled)
+			untraced = settled;
+		last = untraced > last ? untraced : last;
 	}
 	return last > 0 ? json_integer((json_int_t)last) : NULL;
 }

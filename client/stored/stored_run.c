@@ -125,13 +125,6 @@ static enum stored_role role_of(struct stored_node *node, struct stored_node *ne
 	return node->head->mark.launch == newest->head->mark.launch ? ROLE_CURRENT : ROLE_FORMER;
 }
 
-static uint64_t first_step_of(const struct stored_node *node)
-{
-	const struct lineage *lineage = node->head ? &node->head->manifest->lineage : NULL;
-
-	return lineage && lineage->count > 0 ? lineage->branches[0].first_step : 0;
-}
-
 int stored_run_open(struct stored_run *run, const char *directory, const char *model, struct reason *reason)
 {
 	int code;
@@ -157,8 +150,8 @@ int stored_run_open(struct stored_run *run, const char *directory, const char *m
 					  "%s. To read an earlier step instead, move that checkpoint out of the "
 					  "state directory",
 					  node->damage_reason.text);
-		if (node->role == ROLE_CURRENT && first_step_of(node) < run->first_step)
-			run->first_step = first_step_of(node);
+		if (node->role == ROLE_CURRENT && stored_node_first_step(node) < run->first_step)
+			run->first_step = stored_node_first_step(node);
 	}
 	qsort(run->nodes, run->node_count, sizeof(*run->nodes), node_compare);
 	return 0;
@@ -194,7 +187,7 @@ static bool has_bypassed(const struct stored_node *other, const struct lineage *
 	for (; at < own->count && own->branches[at].last_step < step; at++)
 		begin = own->branches[at].last_step;
 	for (uint32_t i = 0; at + 1 < own->count && i < theirs->count; i++) {
-		const uint64_t fork = i > 0 ? theirs->branches[i - 1].last_step : first_step_of(other);
+		const uint64_t fork = i > 0 ? theirs->branches[i - 1].last_step : stored_node_first_step(other);
 		const uint64_t end = i + 1 < theirs->count ? theirs->branches[i].last_step : other->head->name.step;
 		bool is_known = false;
 
@@ -241,7 +234,7 @@ bool stored_run_settles(const struct stored_node *other, const struct stored_nod
 {
 	const struct lineage *own = lineage_of(node->head), *theirs;
 
-	if (!other->head || other->head->manifest->unproven_step >= step || first_step_of(other) >= step ||
+	if (!other->head || other->head->manifest->unproven_step >= step || stored_node_first_step(other) >= step ||
 	    other->head->name.step < step)
 		return false;
 	theirs = lineage_of(other->head);

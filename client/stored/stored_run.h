@@ -49,6 +49,12 @@ bool stored_run_has_step(const struct stored_run *run, const struct stored_node 
 bool stored_run_settles(const struct stored_node *other, const struct stored_node *node, uint64_t step);
 
 /*
+ * Finds the last step up to step_max at which a node was seeded with values that none of the nodes has computed, or 0.
+ * The directories of a launch are missing there, and it may have abandoned any earlier step. Returns 0 or -ENOMEM.
+ */
+int stored_run_untraced(const struct stored_run *run, uint64_t step_max, uint64_t *ret_step);
+
+/*
  * Returns whether the run has at least as many directories as shards. If it does, a missing shard may only mean that a
  * node lags.
  */

@@ -14,7 +14,7 @@
  *
  * The files of a generation may be hard links to those of the same version in "checkpoints/run42%net@1200". The newest
  * manifest may have scores of later steps, whose rows name their branch. The model's directory may have the file
- * ".reads" (daemon/core/model/reads.h).
+ * ".reads" (read_record.h).
  *
  * The manifest is JSON whose end is made here: the files with their checksums, and a checksum over all text before it.
  */

@@ -31,8 +31,8 @@ static bool is_write_due(const struct service *service, const struct model *mode
 		model->reads.is_unwritten || (record->count > 0 && record->run_id != model->facts.average_id);
 
 	return has_changed && model->checkpoint.owns && !model->facts.provisional &&
-	       !scores_are_empty(model->facts.scores) && !run_name_is_read_only(model->name) &&
-	       !claims_is_released(service, model->name);
+	       (!scores_are_empty(model->facts.scores) || reads_have_seed(&model->reads)) &&
+	       !run_name_is_read_only(model->name) && !claims_is_released(service, model->name);
 }
 
 void read_notes_settle(struct service *service, const struct instant *now, struct model *model)

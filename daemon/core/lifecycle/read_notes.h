@@ -10,5 +10,5 @@ struct instant;
 struct model;
 struct service;
 
-/* Begins to fetch the record if it must be, or to write it if it has changed and the run has scores. */
+/* Begins to fetch the record if it must be, or to write it if it has changed and the run has scores or a seed. */
 void read_notes_settle(struct service *service, const struct instant *now, struct model *model);

@@ -73,22 +73,28 @@ static bool version_sample(const struct model *model, uint32_t slot, uint32_t pr
 	return has_any;
 }
 
-/* A script that reads the EMA at every step usually saves it after a validation, so those reads get half the room. */
+/*
+ * A script that reads the EMA at every step usually saves it after a validation, so those reads and the
+ * seeds get half the room.
+ */
 static void room_make(struct read_record *record, const struct scores *scores)
 {
 	size_t i = 0;
 
-	while (i < READ_COUNT_MAX / 2 && scores_have(scores, record->versions[i].step))
+	while (i < READ_COUNT_MAX / 2 &&
+	       (record->versions[i].origin != READ_COMPUTED || scores_have(scores, record->versions[i].step)))
 		i++;
 	i %= READ_COUNT_MAX / 2;
 	memmove(&record->versions[i], &record->versions[i + 1], (--record->count - i) * sizeof *record->versions);
 }
 
-/* False: the record has that read already. */
+/* False: the record has that read already. A seed that is read back does not count as computed here. */
 static bool record_add(struct read_record *record, const struct scores *scores, const struct read_version *version)
 {
-	for (uint64_t i = 0; i < record->count; i++)
-		if (memcmp(&record->versions[i], version, sizeof *version) == 0)
+	for (const struct read_version *at = record->versions; at < record->versions + record->count; at++)
+		if (memcmp(at, version, sizeof *version) == 0 ||
+		    (version->origin == READ_COMPUTED && at->origin != READ_COMPUTED && at->step == version->step &&
+		     at->sums[0] == version->sums[0]))
 			return false;
 	if (record->count == READ_COUNT_MAX)
 		room_make(record, scores);
@@ -148,7 +154,8 @@ void reads_expect_seeds(struct model *model, uint64_t step)
 static bool has_sum(const struct read_record *record, uint32_t sum)
 {
 	for (uint64_t i = 0; i < READ_SUM_COUNT * record->count; i++)
-		if (record->versions[i / READ_SUM_COUNT].sums[i % READ_SUM_COUNT] == sum)
+		if (record->versions[i / READ_SUM_COUNT].sums[i % READ_SUM_COUNT] == sum &&
+		    record->versions[i / READ_SUM_COUNT].origin != READ_DOUBTED)
 			return true;
 	return false;
 }
@@ -165,18 +172,26 @@ static void seed_check(struct model *model)
 
 	if (profile < 0 || !version_sample(model, (uint32_t)model->versions.writing, (uint32_t)profile, &seed))
 		return;
-	if (reads->doubted_step == 0) {
-		/* The job may load these values again, and they may have been read in another sharding. */
-		reads->is_unwritten |= record_add(&reads->record, model->facts.scores, &seed);
-		return;
+	if (reads->doubted_step != 0) {
+		if (reads->seeded_profile >= 0 && reads->seeded_profile != profile)
+			return;
+		reads->seeded_profile = profile;
+		if (has_sum(&reads->record, seed.sums[0]))
+			reads->doubted_step = 0;
+		facts_doubt_past(&model->facts, reads->doubted_step != 0 ? reads->doubted_step : reads->doubted_before);
+		saved_state_note(model);
 	}
-	if (reads->seeded_profile >= 0 && reads->seeded_profile != profile)
-		return;
-	reads->seeded_profile = profile;
-	if (has_sum(&reads->record, seed.sums[0]))
-		reads->doubted_step = 0;
-	facts_doubt_past(&model->facts, reads->doubted_step != 0 ? reads->doubted_step : reads->doubted_before);
-	saved_state_note(model);
+	/* The job may load these values again, and they may have been read in another sharding. */
+	seed.origin = reads->doubted_step != 0 ? READ_DOUBTED : READ_SEEDED;
+	reads->is_unwritten |= record_add(&reads->record, model->facts.scores, &seed);
+}
+
+bool reads_have_seed(const struct reads *reads)
+{
+	for (uint64_t i = 0; i < reads->record.count; i++)
+		if (reads->record.versions[i].origin != READ_COMPUTED && reads->record.versions[i].step > 0)
+			return true;
+	return false;
 }
 
 void reads_follow(struct model *model)

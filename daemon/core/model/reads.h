@@ -3,7 +3,8 @@
  * this run's past if it is one of these. If it is not, the job may have been on other hosts, and have abandoned any of
  * this host's steps there.
  *
- * A crash loses the steps after the newest checkpoint, but not this record of them (lifecycle/read_notes.h).
+ * The record has the seeds too, by which a reader of several hosts' state directories follows the job from host to
+ * host. A crash loses the steps after the newest checkpoint, but not this record of them (lifecycle/read_notes.h).
  *
  * Loop thread only.
  */
@@ -12,29 +13,10 @@
 #include <stdbool.h>
 #include <stdint.h>
 
+#include "proto/format/read_record.h"
+
 struct geometry;
 struct model;
-
-enum {
-	READ_COUNT_MAX = 512,
-	READ_SUM_COUNT = 3, /* the values as float32, and rounded to float16 and to bfloat16 */
-};
-
-struct read_version {
-	uint64_t step;
-	uint32_t weights;              /* the snapshot's short sum (seen.h); 0: not known */
-	uint32_t sums[READ_SUM_COUNT]; /* of a sample of the values */
-	/* Of the first values of the tensors that reads_is_witness names. Ranks of any sharding can compute these. */
-	uint32_t first_sums[READ_SUM_COUNT];
-	uint32_t reserved;
-};
-
-/* These bytes are stored as they are, up to `count`. */
-struct read_record {
-	uint64_t run_id; /* under which the record was stored */
-	uint64_t count;
-	struct read_version versions[READ_COUNT_MAX];
-};
 
 struct reads {
 	struct read_record record;
@@ -52,6 +34,9 @@ void reads_note(struct model *model, uint32_t slot, uint32_t profile);
 
 /* Whether a tensor counts in first_sums. */
 bool reads_is_witness(const struct geometry *geometry, uint32_t tensor, uint32_t profile);
+
+/* Whether a job has brought a state here. */
+bool reads_have_seed(const struct reads *reads);
 
 /* Puts the reads that an earlier daemon has stored before the model's own. It changes `stored`. */
 void reads_merge(struct model *model, struct read_record *stored);

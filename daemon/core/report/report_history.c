@@ -139,8 +139,10 @@ static json_t *reads_members(bool *whole, const struct model *model)
 		if (reads_is_witness(geometry, t, 0))
 			report_append(whole, tensors, json_string(geometry->manifest->tensors[t].name));
 	for (const struct read_version *at = record->versions; at < record->versions + record->count; at++)
-		report_append(whole, sums, json_pack("[IIII]", (json_int_t)at->step, (json_int_t)at->first_sums[0],
-						     (json_int_t)at->first_sums[1], (json_int_t)at->first_sums[2]));
+		if (at->origin != READ_DOUBTED)
+			report_append(whole, sums,
+				      json_pack("[IIII]", (json_int_t)at->step, (json_int_t)at->first_sums[0],
+						(json_int_t)at->first_sums[1], (json_int_t)at->first_sums[2]));
 	report_put(whole, reads, "tensors", tensors);
 	report_put(whole, reads, "sums", sums);
 	return reads;

@@ -17,7 +17,7 @@
 #include "daemon/io/store/write.h"
 #include "proto/util/array.h"
 
-const char FILES_MARK[] = "keep", FILES_REASON[] = "reason.txt", FILES_READS[] = ".reads";
+const char FILES_MARK[] = "keep", FILES_REASON[] = "reason.txt";
 const struct files_kind files_checkpoints = { "checkpoints", generation_name_parse };
 
 enum {

@@ -22,9 +22,6 @@ extern const char FILES_MARK[];
 /* The file there that says why the checkpoint was quarantined. */
 extern const char FILES_REASON[];
 
-/* The file in a model's directory with its record of reads (daemon/core/lifecycle/read_notes.h). */
-extern const char FILES_READS[];
-
 /* What a name in a model's directory means. */
 enum files_entry {
 	FILES_ENTRY_FOREIGN,    /* emad makes no such name */

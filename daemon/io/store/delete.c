@@ -14,6 +14,7 @@
 #include "daemon/io/store/checkpoint_directory.h"
 #include "daemon/io/store/read.h"
 #include "daemon/io/store/write.h"
+#include "proto/format/read_record.h"
 #include "proto/util/name.h"
 
 /* An open directory whose contents are being deleted. */
@@ -223,6 +224,6 @@ int files_checkpoints_delete(const struct files_place *place, int model, struct 
 			code = files_checkpoint_delete(place, model, name, reason);
 	}
 	free(names.items);
-	(void)unlinkat(model, FILES_READS, 0);
+	(void)unlinkat(model, READ_RECORD_NAME, 0);
 	return code;
 }

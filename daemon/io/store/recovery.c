@@ -119,17 +119,12 @@ static int place_check(const struct files_place *place, struct reason *reason)
 	return code == -ENOENT ? files_gone(place, reason) : code;
 }
 
-static size_t reads_bytes(const struct read_record *record)
-{
-	return offsetof(struct read_record, versions) + record->count * sizeof *record->versions;
-}
-
 void files_reads_read(int model, struct read_record *ret_record)
 {
-	const int fd = openat(model, FILES_READS, O_RDONLY | O_NOFOLLOW | O_NONBLOCK | O_CLOEXEC);
+	const int fd = openat(model, READ_RECORD_NAME, O_RDONLY | O_NOFOLLOW | O_NONBLOCK | O_CLOEXEC);
 	const ssize_t bytes = fd < 0 ? -1 : read(fd, ret_record, sizeof *ret_record);
 
-	if (bytes < 0 || ret_record->count > READ_COUNT_MAX || (size_t)bytes < reads_bytes(ret_record))
+	if (bytes < 0 || ret_record->count > READ_COUNT_MAX || (size_t)bytes < read_record_bytes(ret_record))
 		ret_record->run_id = ret_record->count = 0;
 	if (fd >= 0)
 		close(fd);
@@ -138,16 +133,26 @@ void files_reads_read(int model, struct read_record *ret_record)
 /* Writes in place, so that the directory does not change, and a kill leaves a record. flags: O_CREAT or 0. */
 static int reads_write(int model, int flags, const struct read_record *record)
 {
-	const int fd = openat(model, FILES_READS, flags | O_WRONLY | O_NOFOLLOW | O_NONBLOCK | O_CLOEXEC, 0600);
+	const int fd = openat(model, READ_RECORD_NAME, flags | O_WRONLY | O_NOFOLLOW | O_NONBLOCK | O_CLOEXEC, 0600);
 	bool is_written;
 
 	if (fd < 0)
 		return -errno;
-	is_written = write(fd, record, reads_bytes(record)) == (ssize_t)reads_bytes(record);
+	is_written = write(fd, record, read_record_bytes(record)) == (ssize_t)read_record_bytes(record);
 	if (close(fd) == 0 && is_written)
 		return 0;
-	(void)unlinkat(model, FILES_READS, 0); /* It may have reads of steps that were abandoned since. */
+	(void)unlinkat(model, READ_RECORD_NAME, 0); /* It may have reads of steps that were abandoned since. */
 	return -EIO;
+}
+
+void files_reads_create(const struct files_place *place, const struct store_job *job)
+{
+	struct files_directory model;
+	struct reason ignored;
+
+	if (files_model_open(place, job->directory, &model, &ignored) == 0)
+		(void)reads_write(model.fd, O_CREAT, &job->reads);
+	files_directory_close(place, &model);
 }
 
 int files_reads_note(const struct files_place *place, struct store_job *job)

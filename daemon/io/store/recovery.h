@@ -14,6 +14,9 @@ struct store_job;
 /* Reads the record in a model's directory. It is empty if there is none. */
 void files_reads_read(int model, struct read_record *ret_record);
 
+/* Writes the job's record into its directory. */
+void files_reads_create(const struct files_place *place, const struct store_job *job);
+
 /* JOB_FIND, JOB_READ, JOB_QUARANTINE, JOB_NOTE_READS */
 int files_checkpoint_find(const struct files_place *place, struct store_job *job);
 int files_checkpoint_read(const struct files_place *place, struct store_job *job);

@@ -424,6 +424,44 @@ def test_hosts_that_were_not_in_the_missed_launch_do_not_vouch_for_an_earlier_be
 
 
 @pytest.mark.long
+@pytest.mark.parametrize(
+    ("parallelism", "hosts", "second", "third"),
+    [
+        ("ddp", "a b c a", 12, 20),
+        ("ddp", "a b c a", 12, 16),  # c's first step has the number of the abandoned best
+        ("ddp", "a b c a", 12, 12),  # b is a dead end, and c has all that matters
+        ("ddp", "a c b a", 16, 12),  # b goes back further than c, and gets to the same step
+        ("fsdp", "ax by cz ax", 12, 16),
+        ("fsdp", "ax b cyz ax", 12, 20),
+    ],
+)
+def test_a_launch_whose_directories_are_left_out_lets_no_abandoned_step_be_the_best(
+    tmp_path, parallelism, hosts, second, third
+):
+    """The launch on b abandons step 16."""
+    cluster, hosts = Cluster(tmp_path, "local"), hosts.split()
+    launches = [
+        Launch(hosts[0], 0, 16, saves=(12, 16), scores={8: 0.5, 16: 0.1}, is_killed=True),
+        Launch(hosts[1], second, 24, saves=(16, 20, 24)[second // 16 :]),
+        Launch(hosts[2], third, 24, saves=(24,)),
+        Launch(hosts[3], 24, 28, scores={28: 0.7}),
+    ]
+    for number, launch in enumerate(launches):
+        data = dict.fromkeys(range(launch.first + 1, launch.last + 1), number)
+        cluster.launch(replace(launch, parallelism=parallelism, data=data, options={"every": 1}))
+
+    def best(directory):
+        words = ["export", NAME, "--best", "loss", "--json", "-o", tmp_path / "best", "--from", directory]
+        done = subprocess.run([BUILD / "emactl", *words], capture_output=True, text=True, check=False)
+        return "refused" if "other hosts" in done.stderr else json.loads(done.stdout)["step"]
+
+    left_out = next(one for one in hosts if "b" in one)
+    for index, host in (pair for one in hosts[:3] if one != left_out for pair in enumerate(one)):
+        shutil.copytree(cluster.state_of(host, index), tmp_path / "some" / host)
+    assert (best(cluster.state), best(tmp_path / "some")) == (8, 8 if second == third else "refused")
+
+
+@pytest.mark.long
 @pytest.mark.parametrize(("hosts", "parallelism"), [("a", "ddp"), ("ab", "ddp"), ("ab", "fsdp")])
 def test_a_job_that_is_killed_with_its_daemons_and_stays_on_its_hosts_keeps_its_best(tmp_path, hosts, parallelism):
     cluster, scores = Cluster(tmp_path, "local"), {8: 0.1, 16: 0.5}

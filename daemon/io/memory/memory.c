@@ -301,7 +301,10 @@ static void order_run(void *context, struct work *work)
 {
 	struct segment_order *order = WORK_OWNER(work, struct segment_order);
 	struct memory_maker *maker = context;
+	/* A model grows while it trains, and on a small host the workers are as many as the cores. */
+	const bool spares_core = order->kind == ORDER_FILL || order->kind == ORDER_EXTRA_SLOT;
 
+	maker->allocator.thread_count = maker->options.thread_count - (spares_core && maker->options.thread_count > 1);
 	maker->allocator.done_bytes = 0;
 	maker->order_bytes = order_bytes(order);
 	order_fulfil(maker, order);
@@ -356,7 +359,6 @@ int memory_start(const struct memory_options *options, struct memory_maker **ret
 	if (!maker)
 		return reason_set(reason, -ENOMEM, "not enough memory to start");
 	maker->options = *options;
-	maker->allocator.thread_count = options->thread_count;
 	maker->directory.fd = -1;
 	if (options->directory && options->directory[0])
 		error = memory_directory_open(options->directory, &maker->directory, reason);

@@ -165,6 +165,41 @@ def test_a_profile_that_is_taken_from_this_host_proves_no_other(host: Host) -> N
     assert host.best() is None
 
 
+def test_a_seed_that_was_doubted_does_not_prove_itself(host: Host) -> None:
+    schedule, foreign = "constant:decay=0.9", weights(99, torch.float32)["w"]
+    push_all(host, schedule, torch.float32, "kept")
+    options = {"profiles": {"ema": schedule}, "start_step": 20, "rewind": "restore"}
+    with host.client.trainer(NAME, weights(20, torch.float32), **options) as trainer:
+        trainer.seed("ema", {"w": foreign}, updates=20, step=20)
+        trainer.seed("ema", {"w": foreign}, updates=20, step=20)
+        trainer.push(21, weights(21, torch.float32), wait=True)
+    assert host.client.history(NAME)["reads"]["sums"][-1][0] < 20
+    restore(host, schedule, torch.float32, 20, foreign)
+    assert host.best() is None
+
+
+@pytest.mark.parametrize("has_gap", [False, True])
+def test_a_host_that_only_read_its_seed_back_does_not_vouch_for_it(host: Host, tmp_path: Path, has_gap: bool) -> None:
+    schedule, other = "constant:decay=0.9", Host(tmp_path / "b")
+    saved = push_all(host, schedule, torch.float32, "stopped")
+    step, values = 10, saved[10] + has_gap
+    try:
+        for _ in range(3):
+            restore(other, schedule, torch.float32, step, values)
+            with other.client.view(NAME, "ema") as view:
+                step, values = view.step, view.tensor("w").clone()
+        assert other.daemon.stop() == 0
+    finally:
+        other.client.close()
+        other.daemon.kill()
+    restore(host, schedule, torch.float32, step, values)
+    assert host.best() is None and host.daemon.stop() == 0
+    for name, one in ("a", host), ("b", other):
+        shutil.copytree(one.run.parents[1], tmp_path / "all" / name)
+    with emad.Client(f"dir://{tmp_path}/all") as host.client:
+        assert host.best() == (None if has_gap else BEST)
+
+
 def test_a_removed_run_leaves_no_record(host: Host) -> None:
     push_all(host, HALF, torch.float32, "killed")
     host.client.remove(NAME)

@@ -228,6 +228,32 @@ def test_of_weights_and_average_in_one_file_one_is_taken(run, client, name, tmp_
         assert "pip install" in done.stderr and "--strip" not in done.stderr
 
 
+@pytest.mark.parametrize(
+    "student, teacher",
+    [("net.", "shadow."), ("encoder_q.", "encoder_k."), ("byol.online_net.", "byol.target_net.")],
+)
+def test_a_teacher_needs_a_choice_in_either_format(run, client, name, tmp_path, student, teacher):
+    torch = pytest.importorskip("torch")
+
+    def saved(state):
+        torch.save(state, tmp_path / "model.pt")
+        arrays = {key: value.numpy() for key, value in state.items()}
+        safetensors_numpy.save_file(arrays, tmp_path / "model.safetensors")
+        return tmp_path / "model.pt", tmp_path / "model.safetensors"
+
+    def imported(file, *options):
+        run("import", name, file, "--updates", 5, "--replace", *options, EMAD_PYTHON=warm_python())
+        with client.view(name) as view:
+            return {key: array.tolist() for key, array in view.state_dict().items()}
+
+    for file in saved({f"{student}fc.w": torch.ones(2), f"{teacher}fc.w": torch.zeros(2)}):
+        refusal = run("import", name, file, "--replace", status=65, EMAD_PYTHON=warm_python()).stderr
+        assert f"strip='{teacher}'" in refusal
+        assert imported(file, "--strip", teacher) == {"fc.w": [0, 0]}
+    for file in saved({f"{student}fc.w": torch.ones(2), f"{teacher}gate.v": torch.zeros(3)}):
+        assert imported(file) == {f"{student}fc.w": [1, 1], f"{teacher}gate.v": [0, 0, 0]}
+
+
 def test_a_few_averages_beside_weights_are_taken_only_on_request(run, client, name, tmp_path):
     """Layers of a VQ-VAE, for example, have such names as well."""
     torch = pytest.importorskip("torch")

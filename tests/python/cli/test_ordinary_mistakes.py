@@ -102,6 +102,16 @@ def test_a_score_that_is_not_among_the_keys_fails_and_lists_them(client, run, na
     assert list(client.scores(name)) == list(more[1:])
 
 
+def test_a_refused_name_is_not_offered_again(client, run, name, tmp_path):
+    with client.trainer(name, WEIGHTS) as trainer:
+        trainer.push(1, WEIGHTS, wait=True)
+    watch = ("watch", name, "--until-step", "1", "--dir", tmp_path, "--exec", "echo 'val loss: 0.3, acc: 0.9'")
+    done = run(*watch, "--score", "loss")
+    assert done.returncode == 1 and "The keys are: acc\n" in done.stderr
+    assert run(*watch, "--score", "val loss=min").returncode == 0
+    assert list(client.scores(name)) == ["val loss"]
+
+
 @pytest.fixture
 def tunable(client, name):
     with client.trainer(name, WEIGHTS, profiles=SNAPSHOTS) as trainer:

@@ -173,9 +173,15 @@ def test_a_reader_gets_no_abandoned_values_in_a_resume(client: emad.Client, run_
         assert run_python(READER, name, "200").stdout.splitlines() == ["10 10.0"] * 2
 
 
+@pytest.mark.parametrize("is_read", [True, False])
 @pytest.mark.parametrize(("launches", "best"), [("aba", 8), ("baa", 16)])
-def test_a_host_that_has_missed_a_launch_serves_no_abandoned_step(tmp_path: Path, launches: str, best: int) -> None:
-    """Host b trains from step 12. If that was before all of a's launches, it is another job's."""
+def test_a_host_that_has_missed_a_launch_serves_no_abandoned_step(
+    tmp_path: Path, launches: str, best: int, is_read: bool
+) -> None:
+    """Host b trains from step 12. If that was before all of a's launches, it is another job's.
+
+    A job reads the EMA for its checkpoints. A seed that no host has served comes from a launch elsewhere.
+    """
     plans = {"a": [(0, 18, {8: 5, 16: 1}), (24, 32, {32: 7})], "b": [(12, 26, {20: 6})]}
     for host in launches:
         first, last, losses = plans[host].pop(0)
@@ -189,6 +195,12 @@ def test_a_host_that_has_missed_a_launch_serves_no_abandoned_step(tmp_path: Path
                 trainer.push(step, filled(step), wait=True)
                 if step in losses:
                     client.view("net").score(loss=losses[step])
+                if is_read and step in (12, 24):
+                    client.view("net").close()
         assert daemon.stop() == 0
     with emad.Client(f"dir://{tmp_path}/hosts") as client:
-        assert value(client, "net", best="loss") == best
+        if is_read:
+            assert value(client, "net", best="loss") == best
+        else:
+            with pytest.raises(emad.NoVersionError, match=f"'net@{best}', which the job may have abandoned"):
+                value(client, "net", best="loss")

@@ -8,49 +8,49 @@
 #   tests/setup.sh python       an interpreter with PyTorch for tests and bench; prints its path
 #   tests/setup.sh demo         all that the demo needs, with any PyTorch that is there; prints the interpreter's path
 #   tests/setup.sh frameworks   the same with the frameworks that people train with, for `make check-integrations`
-#   tests/setup.sh stacks       the same with torchtitan and megatron-core, for `make check-stacks`
-#   tests/setup.sh coverage     the same with gcovr, and with coverage.py in every process, for `make coverage`
-#   tests/setup.sh newest       a newer Python with the newest PyTorch, stacks and frameworks, for `make check-newest`
+#   tests/setup.sh stacks       an interpreter with earlier releases of torchtitan and megatron-core, for `make check-stacks`
+#   tests/setup.sh coverage     the tests' interpreter with gcovr, and with coverage.py in every process, for `make coverage`
+#   tests/setup.sh newest       an interpreter with the newest torchtitan and megatron-core, for `make check-newest`
 #   tests/setup.sh cuda         an interpreter with PyTorch's CUDA build, for `make check-cuda`; prints its path
 #   tests/setup.sh torch 2.3    an interpreter with an older PyTorch from conda-forge, for `make check-versions`
 #   tests/setup.sh gcc 11       that gcc, or the `newest`, with the libraries from conda-forge; prints their directory
-#   tests/setup.sh transformers 4.57    the frameworks with an older transformers, and the PEFT and TRL of its time
+#   tests/setup.sh transformers 4.57    an interpreter with an older transformers, and the PEFT and TRL of its time
 #
 # Packages are installed by root alone; anybody else is shown the command. The tests' interpreter is PYTHON if that is set,
-# else a virtual environment in .venv where pip can get PyTorch, else Debian's own. Everything but the path goes to
+# else the one that .python-version names, in .venv, where pip can get PyTorch, else Debian's own. Everything but the path goes to
 # the standard error stream.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
 # PyTorch is always asked for by its version, so that everybody tests with the same.
-requirements=(torch==2.13.0 safetensors numpy scikit-learn pytest matplotlib)
+requirements=(torch==2.16.0 safetensors numpy scikit-learn pytest matplotlib)
 
 # Checkers of Python, each of one version, so that everybody hears the same.
-checkers=(ruff==0.17.8 mypy==2.5.0)
+checkers=(ruff==0.17.9 mypy==2.5.0)
 
 # Other libraries' averages, which tests compare with, a parser of metrics, and parallel pytest; without them those tests are skipped.
 # Their own requirements are left out: torch is there, and the tests take from timm the one file that needs nothing else.
-peers=(torch-ema==0.3 ema-pytorch==0.8.3 timm==1.0.31 prometheus-client pytest-xdist==3.9.0 execnet==2.1.2)
+peers=(torch-ema==0.3 ema-pytorch==0.8.3 timm==1.1.0 prometheus-client pytest-xdist==3.9.0 execnet==2.1.2)
 
 # Frameworks that the package has callbacks for, a harness that evaluates exported averages, and a logger. They have an environment of
 # their own, upon that of the interpreter.
-frameworks=(lightning==2.6.6 transformers==5.27.1 accelerate==1.16.0 peft==0.21.2 trl==1.16.0 lm-eval==0.4.13 tensorboard==2.22.0)
+frameworks=(lightning==2.6.6 transformers==5.27.1 accelerate==1.16.0 peft==0.22.0 trl==1.21.1 lm-eval==0.4.13 tensorboard==2.22.0)
 # A receiver of published averages, and of its requirements those that it needs for that.
 receiver=modelexpress==0.7.0
 receiver_needs=(grpcio 'protobuf<7' zstandard)
 # DeepSpeed imports torch while it is installed. Of its requirements the tests need these.
-sharder=deepspeed==0.20.3
+sharder=deepspeed==0.20.4
 sharder_needs=(einops hjson msgpack ninja psutil py-cpuinfo pydantic setuptools tqdm wheel)
 # Libraries whose averages the tests compare with. What else they require is there, or has no part in that.
-originals=(diffusers==0.43.0 mmengine==0.10.7 addict==2.4.0 platformdirs==4.16.0 termcolor==3.4.0 yapf==0.43.0)
+originals=(diffusers==0.44.0 mmengine==0.10.7 addict==2.4.0 platformdirs==4.16.0 termcolor==3.4.0 yapf==0.43.0)
 # JAX for its example, an optimizer that moves the weights before a validation, and what an export to ONNX needs.
-others=(jax==0.10.2 jaxlib==0.10.2 ml_dtypes==0.7.0 opt_einsum==3.4.0 schedulefree==1.4.1 onnx==1.24.0 onnx_ir==1.2.0 onnxscript==0.7.2)
-# A Trainer that saves in its own way, layers that merge weights in eval(), and what LightningCLI needs.
-others+=(sentence-transformers==6.3.0 loralib==0.1.2 jsonargparse==4.55.0 docstring_parser==0.18.0 typeshed_client==2.15.0)
+others=(jax==0.12.2 jaxlib==0.12.2 ml_dtypes==0.7.0 opt_einsum==3.4.0 schedulefree==1.4.1 onnx==1.24.0 onnx_ir==1.2.0 onnxscript==0.7.2)
+# A Trainer that saves in its own way, layers that merge weights in eval(), and what LightningCLI needs: it fails with jsonargparse 5.
+others+=(sentence-transformers==6.4.0 loralib==0.1.2 jsonargparse==4.55.0 docstring_parser==0.18.0 typeshed_client==2.16.0)
 # Libraries whose own tests run on emad's classes, too. Those tests are in their sources alone; PyTorch's sources are Debian 13's.
 # All of it has a folder to itself, because Transformers uses torchvision and the quantizers where it finds them.
-tested=(timm==1.0.31 pytorch-ignite==0.5.5 ema-pytorch==0.8.3)
-tested_needs=(torchvision==0.28.0 expecttest==0.3.0 torchao==0.18.0 bitsandbytes==0.51.0)
+tested=(timm==1.1.0 pytorch-ignite==0.5.5 ema-pytorch==0.8.3)
+tested_needs=(torchvision==0.29.2 expecttest==0.3.0 torchao==0.18.0 bitsandbytes==0.51.0)
 pytorch_source=pytorch_2.6.0+dfsg.orig.tar.xz
 pytorch_source_sha256=099a9601bc40d67656e75735c44abedb0fbe92d08817852ab7472eebb7e6ddff
 frameworks_venv=build/frameworks
@@ -58,18 +58,19 @@ frameworks_venv=build/frameworks
 stacks=(torchtitan==0.3.0 megatron-core==0.16.1)
 stacks_need=(torchdata==0.11.0 datasets==5.2.0 tokenizers==1.0.1 tyro==1.0.17 tensorboard==2.22.0 einops==0.8.2
 	spmd_types==0.2.3 torch_checkpointing==0.1.1 psutil==7.2.2)
+stacks_torch=2.13 # That Megatron calls torch.jit.script, which the PyTorch of the other tests lacks.
 stacks_venv=build/stacks
-coverage_tools=(coverage==7.18.1 gcovr==8.9)
+coverage_tools=(coverage==7.19.0 gcovr==8.9)
 coverage_venv=build/coverage/python
-# The newest releases need a newer Python than Debian 12's. Only PyPI has that PyTorch, as a build for CUDA that runs on a CPU too.
-newest_python='python 3.12.*'
-newest=(torch==2.16.0 lightning==2.6.6 transformers==5.27.1 accelerate==1.16.0 peft==0.22.0 trl==1.20.0 tensorboard==2.22.0
-	safetensors numpy scikit-learn pytest)
-# What the stacks import on a CPU, and what is installed without its requirements, which would contradict those above.
-newest+=(tyro==1.0.17 typeguard==4.7.0 einops==0.8.2 grain==0.2.18 renderers==0.1.12 attn-gym==0.0.17 httpx pillow psutil)
-newest_alone=(torchtitan==0.4.0 megatron-core==0.21.0 spmd_types==0.3.1 torch_checkpointing==0.1.1 torch_remat==0.2.2 "${peers[@]}")
+# torchtitan pins a release of renderers that excludes later Pythons.
+newest_python=3.13
+newest=("${requirements[0]}" safetensors numpy scikit-learn pytest pyyaml tokenizers==0.23.3 datasets==5.3.0 tensorboard==2.22.0)
+# What the stacks import on a CPU, and what is installed without its requirements, most of which are for GPUs.
+# torchtitan 0.5 needs attn-gym 0.0.21, which pip does not find.
+newest+=(tyro==1.0.17 typeguard==4.8.0 einops==0.8.2 grain==0.2.18 renderers==0.1.12 attn-gym==0.0.17 httpx pillow psutil)
+newest_alone=(torchtitan==0.4.0 megatron-core==0.21.0 spmd_types==0.3.1 torch_checkpointing==0.1.1 torch_remat==0.2.2)
 # The emulated CUDA runtime is compiled with the headers in NVIDIA's wheels. PyTorch's requirements lack one of these wheels.
-cuda_requirements=(torch==2.14.1 nvidia-cuda-crt==13.0.88 safetensors numpy pytest "${frameworks[@]:0:4}" "${sharder_needs[@]}")
+cuda_requirements=("${requirements[0]}" nvidia-cuda-crt==13.2.86 safetensors numpy pytest "${frameworks[@]:0:4}" "${sharder_needs[@]}")
 cuda_venv=build/cuda/python
 # Some calls of PyTorch 2.3 create Python objects without holding the GIL, which crashes only from Python 3.12 on.
 older_torch_python='python 3.12.*'
@@ -241,9 +242,18 @@ modules_missing() {
 	END
 }
 
+venv_wanted() {
+	echo "$(cat .python-version) ${requirements[*]} ${checkers[*]} ${peers[*]}"
+}
+
 # The stamp is written last and holds what was asked for: a half-made or outdated environment is made anew.
 venv_is_complete() {
-	[ -x .venv/bin/python ] && [ "$(cat .venv/complete 2>/dev/null)" = "${requirements[*]} ${checkers[*]} ${peers[*]}" ]
+	[ -x .venv/bin/python ] && [ "$(cat .venv/complete 2>/dev/null)" = "$(venv_wanted)" ]
+}
+
+# Makes an empty environment of that Python. Distributions lag behind it, so conda-forge's is taken unless the machine has one.
+environment_create() { # FOLDER VERSION
+	"python$2" -m venv --clear "$1" >/dev/null 2>&1 || conda_create "$1" "python $2.*" pip
 }
 
 # Answers within seconds whether PyPI, or whatever pip is configured to use, hands out packages.
@@ -266,7 +276,7 @@ compile_modules() {
 venv_create() {
 	local log
 	rm -rf .venv
-	"$(is_debian && echo "$debian_python" || echo python3)" -m venv .venv >&2 || return 1
+	environment_create .venv "$(cat .python-version)" || return 1
 	if ! pypi_is_reachable; then
 		say "PyPI cannot be reached"
 		return 1
@@ -283,7 +293,7 @@ venv_create() {
 	compile_modules .venv/bin/python
 	.venv/bin/python -m pip -q install --no-deps --timeout 15 --retries 2 "${peers[@]}" >/dev/null 2>&1 </dev/null ||
 		say "going on without ${peers[*]}"
-	printf '%s\n' "${requirements[*]} ${checkers[*]} ${peers[*]}" >.venv/complete
+	venv_wanted >.venv/complete
 }
 
 check_named_python() {
@@ -358,8 +368,9 @@ frameworks_create() {
 tested_fetch() { # PYTHON FOLDER
 	local names archive status=0
 	names=$(printf '%s,' "${tested[@]%%=*}")
+	# Ignite's metadata exclude Python 3.15, but what its test of the EMA imports runs there.
 	"$1" -m pip install --no-compile --no-deps --target "$2" "${tested_needs[@]}" &&
-		"$1" -m pip download --no-deps --no-binary "${names%,}" -d "$2" "${tested[@]}" || status=1
+		"$1" -m pip download --no-deps --ignore-requires-python --no-binary "${names%,}" -d "$2" "${tested[@]}" || status=1
 	/usr/lib/apt/apt-helper download-file "${MIRROR:-http://deb.debian.org/debian}/pool/main/p/pytorch/$pytorch_source" \
 		"$2/$pytorch_source" "SHA256:$pytorch_source_sha256" &&
 		tar -xf "$2/$pytorch_source" -C "$2" --wildcards '*/test/optim' || status=1
@@ -388,12 +399,12 @@ frameworks() {
 
 stacks() {
 	local base wanted install=("$stacks_venv/bin/python" -m pip -q install --no-compile)
-	base=$(python)
+	base=$(older_torch $stacks_torch)
 	wanted="$base ${stacks[*]} ${stacks_need[*]}"
 	if [ "$(cat "$stacks_venv/complete" 2>/dev/null)" != "$wanted" ]; then
 		say "installing ${stacks[*]} into $stacks_venv (a minute)"
 		venv_upon "$base" "$stacks_venv"
-		"${install[@]}" "${requirements[0]}" "${stacks_need[@]}" >&2 </dev/null
+		"${install[@]}" "torch==$stacks_torch.*" "${stacks_need[@]}" >&2 </dev/null
 		"${install[@]}" --no-deps "${stacks[@]}" >&2 </dev/null
 		echo "$wanted" >"$stacks_venv/complete"
 	fi
@@ -421,8 +432,7 @@ cuda() {
 	local alone=("$sharder" "${peers[@]}" "${originals[0]}") install=("$cuda_venv/bin/python" -m pip -q install --no-compile)
 	if [ "$(cat "$cuda_venv/complete" 2>/dev/null)" != "${cuda_requirements[*]} ${alone[*]}" ]; then
 		say "installing ${cuda_requirements[0]} for CUDA and the frameworks into $cuda_venv: 3 GB to download, 6 GB on the disk, some minutes"
-		ensure wheel
-		python3 -m venv --clear $cuda_venv
+		environment_create $cuda_venv "$(cat .python-version)"
 		"${install[@]}" "${cuda_requirements[@]}" >&2 </dev/null
 		"${install[@]}" --no-deps --no-build-isolation "${alone[@]}" >&2 </dev/null
 		echo "${cuda_requirements[*]} ${alone[*]}" >"$cuda_venv/complete"
@@ -449,8 +459,8 @@ conda_create() { # FOLDER PACKAGE...
 newest() {
 	local folder=build/newest wanted="$newest_python ${newest[*]} ${newest_alone[*]}"
 	if [ "$(cat "$folder/complete" 2>/dev/null)" != "$wanted" ]; then
-		say "installing ${newest[0]}, the stacks and the frameworks into $folder: 3 GB to download, 7 GB on the disk, some minutes"
-		conda_create "$folder" "$newest_python" pip
+		say "installing ${newest[0]} and the stacks into $folder: 3 GB to download, 7 GB on the disk, some minutes"
+		environment_create "$folder" "$newest_python"
 		"$folder/bin/python" -m pip -q install --no-compile "${newest[@]}" >&2 </dev/null
 		"$folder/bin/python" -m pip -q install --no-compile --no-deps "${newest_alone[@]}" >&2 </dev/null
 		echo "$wanted" >"$folder/complete"
@@ -488,13 +498,12 @@ other_gcc() { # VERSION
 
 older_transformers() { # VERSION
 	local folder=build/transformers-$1 base wanted
-	base=$(frameworks)
+	base=$(older_torch 2.8) # The tokenizers of that time have no build for a newer Python.
 	read -ra wanted <<<"${older_hugging_face[$1]} $older_hugging_face_needs"
 	if [ "$(cat "$folder/complete" 2>/dev/null)" != "$base ${wanted[*]}" ]; then
 		say "installing ${wanted[*]} into $folder"
 		venv_upon "$base" "$folder"
-		cat "$frameworks_venv"/lib/*/site-packages/base.pth >>"$(echo "$folder"/lib/*/site-packages/base.pth)"
-		"$folder/bin/python" -m pip -q install --no-compile --no-deps --ignore-installed "${wanted[@]}" >&2
+		"$folder/bin/python" -m pip -q install --no-compile 'torch==2.8.*' "${wanted[@]}" >&2
 		echo "$base ${wanted[*]}" >"$folder/complete"
 	fi
 	echo "$PWD/$folder/bin/python"
@@ -537,7 +546,7 @@ demo() {
 		say "installing $lacking into $demo_venv"
 		[[ $lacking != torch* ]] || say "PyPI's PyTorch for x86-64 brings CUDA: 3 GB to download, 6 GB on the disk. Any other is used if it is installed before"
 		venv_upon "$base" "$demo_venv"
-		lacking=${lacking/torch/"${requirements[0]}"}
+		lacking=${lacking/torch/"${requirements[0]/==/<=}"} # the newest for that Python
 		read -ra lacking <<<"${lacking/sklearn/scikit-learn}"
 		"$demo_venv/bin/python" -m pip -q install "${lacking[@]}" >&2 ||
 			die "pip cannot get ${lacking[*]} for $base: install any PyTorch, or name another Python: make demo PYTHON=..."

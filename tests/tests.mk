@@ -150,8 +150,6 @@ callbacks_jobs := share:$(subst $(space),:,$(patsubst %,tests/python/integration
 # These run a second time, with EMAD_TEST_LIGHTNING=pytorch_lightning.
 lightning_jobs := share:$(subst $(space),:,$(patsubst %,tests/python/integrations/test_%.py,callback_hooks callback_interrupts callback_metrics \
 	callback_resume callbacks_zoo every_in_checkpoints lightning lightning_world))
-newest_jobs := share:$(subst $(space),:,$(patsubst %,tests/python/integrations/test_%.py,checkpoint_files peft trl)) \
-	$(callbacks_jobs) $(classes_jobs) $(stacks_jobs)
 every_jobs := $(foreach k,one_process several_ranks,share:$(resume_matrix):tests/python/integrations/test_callback_resume.py:-k:$(k))
 long_integrations_jobs := $(patsubst %,share:%:-m:long, \
 	$(filter-out $(cuda_files),$(shell grep -l 'pytest\.mark\.long\b' tests/python/integrations/test_*.py)))
@@ -182,8 +180,6 @@ test_environment = EMAD_TEST_BASE_SEED=$(EMAD_TEST_BASE_SEED) CK_FORK=no $(tree_
 # allocator would hide the buffers that libemad gets, and Python does not free everything at exit.
 environment_bindings_asan = LD_PRELOAD="$$($(CC) -print-file-name=libasan.so) $$($(CC) -print-file-name=libstdc++.so)" \
 	PYTHONMALLOC=malloc ASAN_OPTIONS=detect_leaks=0
-# The frameworks' huggingface_hub names a plugin for pytest, which the older one in front of it lacks.
-environment_checkpoints_release = PYTEST_DISABLE_PLUGIN_AUTOLOAD=1
 
 tests-build: $(products) $(foreach s,$(SUITES),$($(s)_needs))
 tests-run: tests-build
@@ -244,11 +240,9 @@ check-hub: ## Compatibility tests: exports like published checkpoints, and the f
 check-stacks: ## Compatibility tests: trains, kills and resumes torchtitan and megatron-core on the CPU, which it installs; ten minutes
 	$(call set_up)
 	+@PYTHON=$$(tests/setup.sh stacks) && export PYTHON && $(inner) tests-run SUITES=stacks
-check-newest: ## Compatibility tests: the stacks, and the quick tests of classes and callbacks, with the newest releases; installs 7 GB
+check-newest: ## Compatibility tests: the same with the newest releases of torchtitan and megatron-core; installs 7 GB
 	$(call set_up)
-	@python=$$(tests/setup.sh newest) && $$python --version && \
-		$$python -m pip list | grep -E '^(torch|torchtitan|megatron-core|lightning|transformers|accelerate|peft|trl) '
-	+@PYTHON=$$(tests/setup.sh newest) && export PYTHON && $(inner) tests-run SUITES=newest EMAD_TEST_WITHOUT=long
+	+@PYTHON=$$(tests/setup.sh newest) && export PYTHON && $(inner) tests-run SUITES=stacks
 check-released: ## Compatibility tests: this tree together with the last release, which it builds
 	$(call set_up)
 	$(call run_with_python,released)

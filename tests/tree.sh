@@ -12,7 +12,7 @@ trees=$PWD/build/distributions
 enter() {
 	local layer=$trees/$1.layer root=$trees/$1.layer/root
 	mkdir -p "$layer"/{upper/emad/build,work,root}
-	cp -a Makefile LICENSE README.md .ci .github proto daemon client systemd tests "$layer/upper/emad"
+	cp -a Makefile LICENSE README.md .python-version .ci .github proto daemon client systemd tests "$layer/upper/emad"
 	find build -maxdepth 2 \( -path "build/wheel/*$(uname -m).whl" -o -path 'build/deb/*.deb' \) -exec cp -t "$layer/upper/emad/build" {} +
 	mount -t overlay overlay -o "lowerdir=$trees/$1,upperdir=$layer/upper,workdir=$layer/work" "$root"
 	mount -t proc proc "$root/proc"

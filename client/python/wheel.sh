@@ -15,7 +15,7 @@ folder=$PWD/build/wheel
 tools=$folder/tools
 toolchain=$folder/toolchain
 export PIP_DISABLE_PIP_VERSION_CHECK=1
-requirements=(build==1.6.1 setuptools==84.2.1 auditwheel==6.8.2 patchelf==0.19.3.0 wheel==0.48.0 py-rattler==0.28.0)
+requirements=(build==1.6.1 setuptools==84.2.1 auditwheel==6.8.2 patchelf==0.19.3.0 wheel==0.48.0 py-rattler==0.30.2)
 
 step() {
 	doing=$*

@@ -45,9 +45,8 @@ if [ -n "$next" ]; then
 		/^```/ && ours { print "END"; ours = 0 }
 		ours' README.md)
 	[ -n "$more" ] || { echo "README.md has no commands under '$next'" >&2; exit 1; }
-	# pip takes the PyTorch that all tests use.
-	torch=$(sed -n 's/^requirements=(\([^ ]*\).*/\1/p' tests/setup.sh)
-	typed="echo $torch >/tmp/constraints; export PIP_CONSTRAINT=/tmp/constraints; $typed"$'\n'$more
+	# The commands take Debian's Python, for which the PyTorch of the other tests has no build.
+	typed="echo torch==2.13.0 >/tmp/constraints; export PIP_CONSTRAINT=/tmp/constraints; $typed"$'\n'$more
 fi
 
 type_them() {

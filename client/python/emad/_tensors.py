@@ -355,6 +355,7 @@ def _torch_check(name: str, tensor: Any) -> None:
         raise TypeError(
             f"tensor '{name}' is {kind}; expected a dense tensor that has values. Sparse, quantized and meta tensors "
             "cannot be averaged"
+            + (": create the EMA after model.to_empty(), when the weights have values" if tensor.is_meta else "")
         )
 
 

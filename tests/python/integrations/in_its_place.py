@@ -17,6 +17,7 @@ ROUNDING = "averages of bfloat16 weights are kept in float32, so that none is ro
 # Tests that fail because of a difference that stays. migrating.md or help(emad.torch) names each.
 DIFFERENCES = {
     "test_ema_tensor_pytree": PYTREES,
+    "test_model_ema_v3_device_move": "a model on the meta device is refused",
     "test_model_ema_v3_bf16_ema_stochastic_rounding": ROUNDING,
     "test_model_ema_v3_stochastic_rounding_rank_rng": ROUNDING,
     "test_model_ema_v3_stochastic_rounding_advances": ROUNDING,

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import collections
 import contextlib
+import itertools
 import json
 import logging
 import os
@@ -138,7 +139,7 @@ def whole_run(kind: str, quick: bool) -> dict[str, float]:
                 marks += [*map(json.loads, job.stdout), ("", time.monotonic())]
             if job.returncode:
                 raise subprocess.CalledProcessError(job.returncode, command)
-            for (phase, begun), (_, ended) in zip(marks, marks[1:]):
+            for (phase, begun), (_, ended) in itertools.pairwise(marks):
                 figures.update({phase: ended - begun, "whole": ended - begun})
             subprocess.run([BUILD / "emactl", "-q", "stop"], env=environment, check=True)
         figures["disk"] = disk_bytes(home)

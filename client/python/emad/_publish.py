@@ -9,15 +9,13 @@ import subprocess
 import threading
 import warnings
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Self
 
 from ._warn import EmadWarning
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
     from types import TracebackType
-
-    from typing_extensions import Self
 
     PathLike = str | os.PathLike[str]
 

@@ -68,7 +68,7 @@ VALUES = {
     "numpy generator": np.random.default_rng(0),
     "options": argparse.Namespace(lr=0.1),
     "path": pathlib.PurePosixPath("runs/exp1"),
-    "date": datetime.datetime(2026, 1, 2, tzinfo=datetime.timezone.utc),
+    "date": datetime.datetime(2026, 1, 2, tzinfo=datetime.UTC),
     "duration": datetime.timedelta(hours=1),
     "decimal": decimal.Decimal("0.1"),
     "uuid": uuid.UUID(int=7),

@@ -4,6 +4,7 @@ import ast
 import dataclasses
 import importlib
 import inspect
+import itertools
 import re
 import sys
 import textwrap
@@ -90,7 +91,7 @@ def fields_of(cls):
     """The fields of a class that have a docstring below them, as a section of its own docstring."""
     lines = []
     body = ast.parse(inspect.getsource(cls)).body[0].body
-    for field, below in zip(body, body[1:]):
+    for field, below in itertools.pairwise(body):
         if isinstance(field, ast.AnnAssign) and isinstance(below, ast.Expr):
             text = f"{field.target.id}: {' '.join(below.value.value.split())}"
             lines += textwrap.wrap(text, WIDTH, initial_indent=" " * 4, subsequent_indent=" " * 8)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import time
 from collections import Counter
 from dataclasses import replace
@@ -295,7 +296,7 @@ def check_snapshots(episode, name, history):
     )
     # The post-hoc snapshot of a run's last step is owed only until the next one, if its interval already had one.
     steps = sorted({0, *(row["step"] for row in history["snapshots"] if row["profile"] in POWER_STDS)})
-    ends = {step for before, step in zip(steps, steps[1:]) if step // 3 == before // 3}
+    ends = {step for before, step in itertools.pairwise(steps) if step // 3 == before // 3}
     whole -= {version for version in whole if version.step in ends and POWER_STDS.keys() & set(found[version])}
     run.snapshots = whole - twins - {one for version in reference.tree for one in version.skipped}
 

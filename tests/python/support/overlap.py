@@ -1,6 +1,7 @@
 """The order of background copies, backward passes and waits in a training on the CPU. No clock is read."""
 
 import contextlib
+import itertools
 import sys
 from unittest import mock
 
@@ -38,4 +39,4 @@ def copies_overlap(count=STEPS - CHECKED_STEPS - 1):
     background = mock.patch.multiple(Background, push_later=copy, wait_copied=wait)
     with background, mock.patch("torch.autograd.backward", backward_pass):
         yield
-    assert list(zip(events, events[1:])).count(("copy", "backward")) == count, events
+    assert list(itertools.pairwise(events)).count(("copy", "backward")) == count, events

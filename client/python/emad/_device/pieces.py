@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, Union
+from typing import Any
 
 import torch
 
@@ -13,7 +13,7 @@ PIECE_BYTES = 32 << 20  # A piece takes about 1 ms over PCIe 4, a hundred times 
 # https://hta.readthedocs.io/en/latest/source/features/augmented_counters.html
 _PIECES_PER_UPDATE = 64
 
-Index = tuple[Union[int, slice], ...]
+Index = tuple[int | slice, ...]
 
 
 def piece_bytes_for(byte_count: int) -> int:

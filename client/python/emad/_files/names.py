@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
@@ -53,7 +54,7 @@ def _have_order(weights: Mapping[str, Any]) -> bool:
     """Returns whether the keys seem to be in module order, and not sorted by dtype and name as safetensors does."""
     rows = [(str(name), value.dtype) for name, value in weights.items() if isinstance(value, torch.Tensor)]
     return len(rows) < 2 or any(
-        name > after and dtype == other for (name, dtype), (after, other) in zip(rows, rows[1:])
+        name > after and dtype == other for (name, dtype), (after, other) in itertools.pairwise(rows)
     )
 
 

@@ -201,9 +201,8 @@ def _state_of(module: torch.nn.Module) -> tuple[dict[str, Any], Callable[[Any, d
     __getstate__ and __setstate__ are honored. For example, a LightningModule uses them to leave out its trainer.
     """
     try:
-        state = module.__getstate__()  # type: ignore[operator]
-    except (AttributeError, RuntimeError):
-        # Python < 3.11 has no default __getstate__, and parametrized modules raise RuntimeError in theirs.
+        state = module.__getstate__()
+    except (AttributeError, RuntimeError):  # Parametrized modules refuse to be pickled.
         state = None
     is_own = isinstance(state, dict)
     found = {

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import weakref
 from collections.abc import Iterable
+from typing import Self
 
 import torch
 
@@ -62,7 +63,7 @@ class Swap:
         self._saved: dict[tuple[object, ...], torch.Tensor] = {}  # The backups of those.
         self._places: list[tuple[Place, torch.Tensor]] = []
 
-    def __enter__(self) -> Swap:  # noqa: PYI034  # typing.Self needs Python 3.11.
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
-from typing import Optional
 
 from ..pusher import Pusher
 from ..reader import Reader
@@ -14,7 +13,7 @@ from ..state import Incoming
 from ..turns import Turns
 from .resumer import Resumer
 
-Kept = tuple[Phase, Optional[Incoming]]
+Kept = tuple[Phase, Incoming | None]
 
 
 class Handover:

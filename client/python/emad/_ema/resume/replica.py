@@ -11,7 +11,7 @@ until the next update, whatever rank 0 loads.
 from __future__ import annotations
 
 from enum import Enum, auto
-from typing import NamedTuple, Union
+from typing import NamedTuple
 
 from ..._group.copies import Note
 from ..record import Phase, Record
@@ -69,7 +69,7 @@ class Replica(NamedTuple):
         return self._replace(record=self.record._replace(**changes))  # type: ignore[arg-type]
 
 
-Next = Union[Replica, Wait]
+Next = Replica | Wait
 
 
 def on_note(replica: Replica, news: News) -> Next:

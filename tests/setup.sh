@@ -253,7 +253,10 @@ venv_is_complete() {
 
 # Makes an empty environment of that Python. Distributions lag behind it, so conda-forge's is taken unless the machine has one.
 environment_create() { # FOLDER VERSION
-	"python$2" -m venv --clear "$1" >/dev/null 2>&1 || conda_create "$1" "python $2.*" pip
+	local python
+	# Tests run it as other users too, who cannot follow a link through this user's home.
+	python=$("python$2" -c 'import os, sys; print(os.path.realpath(sys.executable))' 2>/dev/null) || python=false
+	"$python" -m venv --clear "$1" >/dev/null 2>&1 || conda_create "$1" "python $2.*" pip
 }
 
 # Answers within seconds whether PyPI, or whatever pip is configured to use, hands out packages.

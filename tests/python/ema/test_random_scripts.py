@@ -470,6 +470,7 @@ def test_a_random_script_with_a_submodule_sees_what_it_would_with_the_original(c
     ("class_name", "actions"),
     [
         ("ModelEmaV3", "save train restart train read"),
+        ("AveragedModel", "train delete_model assign train read"),
         *((name, "assign save restart train read") for name in CLASSES),
         ("ExponentialMovingAverage", "delete_model edit read train read"),
         ("ExponentialMovingAverage", "save delete_model train load train read"),

@@ -417,6 +417,12 @@ def own_daemon(tmp_path):
 
 
 @pytest.fixture
+def whole_waits(monkeypatch):
+    """For a call that must outlast a restart. Other tests give up on an absent daemon after a second."""
+    monkeypatch.delenv("EMAD_TEST_ABSENT_MS")
+
+
+@pytest.fixture
 def client(daemon):
     with emad.Client(daemon.url) as opened:
         yield opened

@@ -82,7 +82,7 @@ def test_a_connection_may_break_at_any_byte_of_a_push(tmp_path, wire):
             check(daemon.url, "reference")
 
 
-def test_a_daemon_may_die_in_the_middle_of_a_push(tmp_path):
+def test_a_daemon_may_die_in_the_middle_of_a_push(tmp_path, whole_waits):
     """Its segments survive it; what was acknowledged is averaged once, and what was not is sent again."""
     port = free_port()
     segments = tmp_path / "segments"
@@ -104,7 +104,7 @@ def test_a_daemon_may_die_in_the_middle_of_a_push(tmp_path):
                     came_back.set()
 
                 proxy = Proxy(port, cut_after=place, on_cut=die)
-                with emad.Client(proxy.url) as client:
+                with emad.Client(proxy.url, timeout=None) as client:
                     with client.trainer("net", snapshot(0), profiles=LAST, resume="never") as trainer:
                         trainer.push(1, snapshot(1), wait=True)
                         trainer.push(2, snapshot(2), wait=True)

@@ -50,12 +50,21 @@ def unlisted_in(values: Mapping[str, Any]) -> Mapping[str, Any]:
 
 def _fingerprint(tensors: Iterable[Any]) -> int:
     total = 0
-    for tensor in (one for one in tensors if not is_unreadable(one)):
-        is_dense_float = (
-            isinstance(tensor, torch.Tensor) and tensor.is_floating_point() and tensor.layout is torch.strided
-        )
-        if is_dense_float:
-            local = local_part(tensor).flatten()
-            if not local.is_meta:
-                total += zlib.crc32(repr(local[:: max(1, local.numel() // _SAMPLES)].tolist()).encode())
+    for tensor in tensors:
+        if not (isinstance(tensor, torch.Tensor) and tensor.is_floating_point() and tensor.layout is torch.strided):
+            continue
+        if type(tensor) is not torch.Tensor:
+            if is_unreadable(tensor):
+                continue
+            tensor = local_part(tensor)
+        if not tensor.is_meta:
+            total += zlib.crc32(repr(_sample(tensor).tolist()).encode())
     return total
+
+
+def _sample(tensor: torch.Tensor) -> torch.Tensor:
+    count = tensor.numel()
+    stride = count // _SAMPLES or 1
+    if tensor.is_contiguous():  # One operation instead of two counts in a model with thousands of tensors.
+        return tensor.as_strided((-(-count // stride),), (stride,))
+    return tensor.flatten()[::stride]

@@ -17,11 +17,10 @@ from typing import Any
 
 import torch
 
-from .._errors import ManifestError
 from .._tensors import local_part, unaveraged_kind
 from .copying import rebind
 from .members import layers_in
-from .modules import Place, Places, canonical_name, is_average_of, is_unreadable
+from .modules import Place, Places, is_average_of, is_unreadable
 
 # The parts of a module path that do not appear in state_dict keys: the root module's empty name, and the attributes in
 # which activation checkpointing and FSDP1 keep the module that they wrap.
@@ -32,20 +31,6 @@ _STATE_METHODS = ("state_dict", "_save_to_state_dict", "load_state_dict", "_load
 _FSDP = ("torch.distributed.fsdp", "torch.distributed._composable")
 # Code from these packages saves each tensor unchanged, under its path in the model.
 _KEEPING_TENSORS = ("torch.nn.modules.", "torch.distributed.", "emad.")
-
-
-def check_shapes(places: Collection[Place], view: Mapping[str, Any], advice: str) -> None:
-    """Raises ManifestError if a tensor of the model has a different shape than its EMA."""
-    for place in places:
-        value = view.get(canonical_name(place.name))
-        own = place.found()
-        if value is None or own is None or (value.shape == own.shape and not own.is_complex()):
-            continue
-        if value.shape != (own := place.table[place.key]).shape:
-            raise ManifestError(
-                f"tensor '{place.name}' has shape {list(own.shape)} in the model, but {list(value.shape)} in its "
-                f"EMA: {advice}"
-            )
 
 
 def with_extra_state(module: torch.nn.Module) -> dict[str, torch.nn.Module]:

@@ -77,11 +77,10 @@ class Swap:
         pairs = list(pairs)
         self._put([tensor for tensor, _ in pairs], [value for _, value in pairs])
 
-    def put_places(self, values: Iterable[tuple[Place, torch.Tensor]]) -> None:
+    def put_places(self, places: list[Place], values: list[torch.Tensor]) -> None:
         """Like put(), but restore() also reinstates buffer objects that were replaced, as by model.half()."""
-        found = list(values)
-        self._places += [(place, place.raw()) for place, _ in found if place.is_buffer]
-        self._put([place.raw() for place, _ in found], [value for _, value in found])
+        self._places += [(place, place.raw()) for place in places if place.is_buffer]
+        self._put(list(map(Place.raw, places)), values)
 
     def _put(self, tensors: list[torch.Tensor], values: list[torch.Tensor]) -> None:
         self.save(tensors)

@@ -1,5 +1,7 @@
 """A frozen base stays on the device, and the EMA is that of the original class."""
 
+import signal
+
 import pytest
 
 torch = pytest.importorskip("torch")
@@ -23,11 +25,12 @@ class Pair:
         self.model.queue = torch.zeros(2, 64)
         self.model["norm"].register_forward_pre_hook(lambda _, batch: batch[0].to(DEVICE))
         self.theirs = swa_utils.AveragedModel(self.model, **AVERAGE)
+        self.states = []  # of the steps that `theirs` has yet to average
         self.optimizer = torch.optim.SGD(self.model.to(DEVICE).parameters(), 0)
         options = {"client": client, "optimizer": self.optimizer, "non_blocking": non_blocking}
         self.ours = emad.torch.AveragedModel(self.model, **AVERAGE, **options)
 
-    def step(self, count=1, write=lambda model: None):
+    def step(self, count=1, write=lambda model: None, waits=True):
         """Returns how many MiB the last update has copied to the CPU."""
         for _ in range(count):
             self.optimizer.step()
@@ -35,14 +38,17 @@ class Pair:
             write(self.model)
             with Copies() as copies:
                 self.ours.update_parameters(self.model)
-            self.ours.flush()
-            on_cpu = make_model(ROWS)
-            on_cpu.queue = torch.zeros(2, 64)
-            on_cpu.load_state_dict(self.model.state_dict())
-            self.theirs.update_parameters(on_cpu)
+            self.states.append({key: value.clone() for key, value in self.model.state_dict().items()})
+            if waits:
+                self.ours.flush()
         return round(copies.bytes[False, True] / 2**20)
 
     def check(self):
+        on_cpu = make_model(ROWS)
+        on_cpu.queue = torch.zeros(2, 64)
+        while self.states:
+            on_cpu.load_state_dict(self.states.pop(0))
+            self.theirs.update_parameters(on_cpu)
         ours = self.ours.state_dict()
         for key, value in self.theirs.state_dict().items():
             if value.is_floating_point():
@@ -94,6 +100,41 @@ def test_frozen_weights_may_change_and_only_the_promise_needs_a_fence(device, cl
                 CHANGES[change](pair.model)
                 pair.step(draw.randint(1, 4))
                 pair.check()
+
+
+def test_the_second_stage_gets_a_layer_that_was_trained_and_is_frozen_again(device, own_daemon):
+    """Many optimizers write through .data, so PyTorch's version counter is the same before and after."""
+
+    def use_both_stages():
+        own_daemon.signal(signal.SIGSTOP)
+        pair.step(2, waits=False)
+        own_daemon.signal(signal.SIGCONT)
+        pair.step()
+
+    with emad.Client(own_daemon.url) as client, (pair := Pair(client)).ours:
+        pair.step(8)
+        use_both_stages()
+        for is_trained in True, False:
+            pair.model["first"].requires_grad_(is_trained)
+            pair.step(2)
+        use_both_stages()
+        pair.check()
+
+
+def test_a_layer_that_is_unfrozen_only_during_a_step_is_copied(device, client):
+    """GANs toggle requires_grad around each optimizer's step. This one begins to train its layer late."""
+
+    def train_first(model):
+        model["first"].requires_grad_()
+        pair.optimizer.step()
+        model["first"].weight.data.add_(1)  # as that step would have
+        model["first"].requires_grad_(False)
+
+    with (pair := Pair(client)).ours:
+        pair.step(8)
+        assert pair.step(1, train_first) == 2
+        assert pair.step(3) == 0
+        pair.check()
 
 
 def test_a_load_between_the_step_and_the_update_needs_no_fence(device, client):

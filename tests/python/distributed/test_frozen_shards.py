@@ -78,6 +78,36 @@ def be_rank(dimension):
             assert ema.updates == 11
 
 
+def be_rank_of_flat_shards(use_orig_params):
+    from torch.distributed.fsdp import FullyShardedDataParallel as FSDP
+
+    sys.path.append(str(Path(__file__).parents[1] / "support"))
+    from frozen_shards import check_frozen_base
+
+    torch.manual_seed(0)
+    net = Adapted()
+    if not use_orig_params:  # A flat parameter is then frozen as a whole, as with PEFT's wrapping policy.
+        net.base = FSDP(net.base, device_id=torch.device("cpu"))
+    model = FSDP(net, device_id=torch.device("cpu"), use_orig_params=use_orig_params)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+
+    def step():
+        optimizer.zero_grad()
+        model(torch.arange(8)).backward()
+        optimizer.step()
+
+    check_frozen_base(model, net, step, lambda: FSDP.summon_full_params(model))
+
+
+@pytest.mark.skipif(not dist.is_available() or torch.__version__ < (2, 6), reason="this torch has no FSDP on a CPU")
+@pytest.mark.long
+@pytest.mark.parametrize("layout", ["flat", "flat with original parameters"])
+def test_frozen_flat_shards_are_left_out_and_the_ema_is_right(own_daemon, layout):
+    from ranks import run_ranks
+
+    run_ranks(own_daemon, [__file__, layout])
+
+
 @pytest.mark.skipif(not dist.is_available() or torch.__version__ < (2, 6), reason="this torch has no fully_shard()")
 @pytest.mark.long
 @pytest.mark.parametrize("dimension", [0, 1])
@@ -89,5 +119,8 @@ def test_frozen_and_dropped_shards_are_left_out_and_the_ema_is_right(own_daemon,
 
 if __name__ == "__main__":
     dist.init_process_group("gloo")
-    be_rank(int(sys.argv[1]))
+    if sys.argv[1].isdigit():
+        be_rank(int(sys.argv[1]))
+    else:
+        be_rank_of_flat_shards("original" in sys.argv[1])
     dist.destroy_process_group()

@@ -18,6 +18,7 @@ from accelerate import Accelerator
 from accelerate.utils.deepspeed import DeepSpeedOptimizerWrapper
 from deepspeed.moe.layer import MoE
 from deepspeed.pipe import PipelineModule
+from frozen_shards import check_frozen_base
 from overlap import STEPS, copies_overlap
 from torch import nn
 
@@ -159,12 +160,27 @@ def check_pipeline() -> None:
                 torch.testing.assert_close(view.tensor(name), (before[name] + own) / 2)
 
 
+def check_frozen_partitions() -> None:
+    torch.manual_seed(0)
+    net = nn.Sequential()
+    net.base, net.head = nn.Embedding(40_000, 64).requires_grad_(False), nn.Linear(64, 3)
+    config = {"train_batch_size": 16, "zero_allow_untested_optimizer": True, "zero_optimization": {"stage": 3}}
+    model = deepspeed.initialize(model=net, optimizer=torch.optim.AdamW(net.head.parameters()), config=config)[0]
+
+    def step() -> None:
+        model.backward(model(torch.arange(8)).square().mean())
+        model.step()
+
+    check_frozen_base(model, net, step, lambda: deepspeed.zero.GatheredParameters([*net.parameters()], modifier_rank=0))
+
+
 for stage in (1, 2, 3):
     for seed in (0, 1):  # the second is a rerun under the same name
         check(stage, seed)
         dist.barrier()
     if dist.get_rank() == 0:
         print(f"ZeRO-{stage}", flush=True)
+check_frozen_partitions()
 check_experts(sys.argv[1])
 check_pipeline()
 dist.destroy_process_group()

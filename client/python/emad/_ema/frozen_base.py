@@ -7,7 +7,7 @@ promises that there is no such write, and like WriteCheck this tests the promise
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 import torch
@@ -22,13 +22,24 @@ class FrozenBase:
     def __init__(self) -> None:
         self._checks_left, self._changes_left = _CHECKED_UPDATES, _CHANGES_MAX
         self._last: tuple[dict[int, int], list[int]] = {}, []  # The versions and checksums at the last check.
+        self._promised: Collection[int] = ()  # The indices of the weights that the last update took on trust.
+        self._training_count = 0
+
+    def check_trained(self, parameter_at: Callable[[int], Any]) -> None:
+        """Must precede each optimizer step and each update.
+
+        An optimizer may write through .data, so a weight that is frozen again may have its old version but new values.
+        """
+        parameters = (one for one in map(parameter_at, self._promised) if one is not None)
+        self._training_count += any(one.requires_grad or one.grad is not None for one in parameters)
 
     def versions(self, versions: dict[int, int], tensors: Sequence[Any], is_promised: bool) -> dict[int, int]:
         """Takes Frozen.versions(). The result is empty until the weights have been seen to stay as they are."""
         if not self._changes_left:
             return {}
         if not versions or (is_promised and not self._checks_left):
-            return versions
+            self._promised = versions.keys()
+            return {index: hash((version, self._training_count)) | 1 for index, version in versions.items()}
         try:
             sums = checksums([tensors[index] for index in versions]).tolist()
         except torch.cuda.OutOfMemoryError:  # Other devices raise the same class. A copy needs no memory.

@@ -13,6 +13,7 @@ from .. import _library
 from .._tensors import Source
 
 _BYTES_MIN = 64 * 1024  # libemad copies smaller tensors anyway.
+_PLAIN = torch.Tensor, torch.nn.Parameter
 
 
 class Frozen:
@@ -34,19 +35,17 @@ class Frozen:
     def versions(self, tensors: Sequence[Any], parameter_at: Callable[[int], Any]) -> dict[int, int]:
         """Returns a number for the values of each frozen tensor, by its index.
 
-        `parameter_at` returns the DTensor of which a tensor is the shard, or None.
+        `parameter_at` returns the parameter that a tensor is, or is a shard of.
         """
         found, frozen_bytes = {}, 0
         for index, size in self._sizes.items():
             tensor, whole = tensors[index], parameter_at(index)
             # A master weight is trained although it requires no gradient, and so is a shard of a trained parameter.
-            if whole is None:
-                is_frozen = type(tensor) is torch.nn.Parameter and not tensor.requires_grad
-            else:
-                is_frozen = isinstance(whole, torch.nn.Parameter) and not whole.requires_grad
+            is_parameter = isinstance(whole, torch.nn.Parameter) and type(tensor) in _PLAIN
             # The kernel does not tell what other processes write after share_memory().
+            is_frozen = is_parameter and not whole.requires_grad
             if is_frozen and not (tensor.is_inference() or (tensor.is_cpu and tensor.is_shared())):
-                writes = tensor._version, 0 if whole is None else whole._version  # noqa: SLF001
+                writes = tensor._version, whole._version  # noqa: SLF001
                 found[index] = hash((self._salt, writes, tensor.data_ptr())) | 1
                 frozen_bytes += size
         # Only a frozen base is left out. Scripts write rows of lesser frozen parameters, such as prototypes, through

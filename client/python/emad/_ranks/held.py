@@ -8,6 +8,7 @@
 
 from __future__ import annotations
 
+import functools
 import itertools
 import math
 import operator
@@ -50,6 +51,8 @@ class Held(NamedTuple):
     boxes: list[Box]
     own: Callable[[], torch.Tensor]
     """Returns the current local tensor, which holds the values of `boxes`."""
+    parameter: Callable[[], Any] = lambda: None
+    """Returns the tensor whose `requires_grad` says whether these values are trained, if there is one."""
     kind: Any = None
     """The module's tensor if it is a DTensor, or else None."""
     is_complex: bool = False
@@ -183,13 +186,14 @@ def held_at(place: Place) -> Held:
             boxes = boxes_of(tensor)
         except TypeError as error:
             raise TypeError(f"tensor '{place.name}': {error}") from None
-        local = _Local(place, tensor)
-        return Held(place.state_name, tuple(tensor.shape), tensor.dtype, place.is_buffer, boxes, local, tensor)
+        local, shape = _Local(place, tensor), tuple(tensor.shape)
+        return Held(place.state_name, shape, tensor.dtype, place.is_buffer, boxes, local, lambda: local.dtensor, tensor)
     if hasattr(tensor, "ds_tensor"):
         return _partition(place, tensor)
     shape, is_complex = tuple(tensor.shape), isinstance(place.table, AsReal)
     own = lambda: place.table[place.key]
-    return Held(place.state_name, shape, tensor.dtype, place.is_buffer, [whole_box(shape)], own, is_complex=is_complex)
+    boxes = [whole_box(shape)]
+    return Held(place.state_name, shape, tensor.dtype, place.is_buffer, boxes, own, own, is_complex=is_complex)
 
 
 class _Local:
@@ -222,12 +226,12 @@ def _partition(place: Place, parameter: Any) -> Held:
     begin, end = (min(math.prod(shape), count * number) for number in (rank, rank + 1))
     boxes = flat_boxes(shape, begin, end, 0)
     own = lambda: place.table[place.key].ds_tensor
-    return Held(place.state_name, shape, parameter.ds_tensor.dtype, False, boxes, own)
+    return Held(place.state_name, shape, parameter.ds_tensor.dtype, False, boxes, own, place.found)
 
 
 # The rest of this file supports FullyShardedDataParallel (FSDP1) through private members of PyTorch: a wrapped module's
-# `_handle`, and its flat parameter's `_param_infos`, `_shapes` and `_shared_param_infos` (the tensors in it),
-# `_shard_param_infos` (this rank's range of each) and `_local_shard` (this rank's memory).
+# `_handle`, and its flat parameter's `_param_infos`, `_params`, `_shapes` and `_shared_param_infos` (the tensors in
+# it), `_shard_param_infos` (this rank's range of each) and `_local_shard` (this rank's memory).
 #
 # The public APIs do not suffice, for two reasons. First, apply(), summon_full_params() and state_dict() gather the full
 # weights, so a rank cannot call them on its own. Second, the root module keeps its full weights after a forward pass,
@@ -261,14 +265,19 @@ def _flat(module: torch.nn.Module) -> tuple[dict[str, Held], set[int]]:
 
 def _in_flat(flat: Any, prefix: str) -> Iterator[Held]:
     found = {}
-    for info, shape, shard in zip(flat._param_infos, flat._shapes, flat._shard_param_infos):
+    for index, (info, shape, shard) in enumerate(zip(flat._param_infos, flat._shapes, flat._shard_param_infos)):
         boxes = []
         if shard.in_shard:
             begin, end = shard.intra_param_start_idx, shard.intra_param_end_idx + 1
             boxes = flat_boxes(tuple(shape), begin, end, shard.offset_in_shard)
-        found[info.module_name, info.param_name] = tuple(shape), boxes
+        found[info.module_name, info.param_name] = tuple(shape), boxes, functools.partial(_parameter_in, flat, index)
     for shared in flat._shared_param_infos:
         found[shared.module_name, shared.param_name] = found[shared.prim_module_name, shared.prim_param_name]
-    for place, (shape, boxes) in found.items():
+    for place, (shape, boxes, parameter) in found.items():
         name = ".".join(part for part in (prefix, *place) if part)
-        yield Held(name, shape, flat.dtype, False, boxes, lambda: getattr(flat, "_local_shard", flat))
+        yield Held(name, shape, flat.dtype, False, boxes, lambda: getattr(flat, "_local_shard", flat), parameter)
+
+
+def _parameter_in(flat: Any, index: int) -> Any:
+    """With use_orig_params=True, frozen and trained parameters can share a flat one."""
+    return flat._params[index] if flat._params else flat

@@ -235,15 +235,14 @@ class View(Mapping):
         entry = self._entries.get(name) if self._entries and self._handle is not None else None
         if entry is None or not entry.count or self._is_copy or self._served_dtype(entry) != entry.dtype:
             return self.tensor(name)
-        width = DTYPES[entry.dtype][1]
-        if (flat := self._held.flats.get(entry.dtype)) is None:
+        kind, shape, offset, _ = entry
+        width = DTYPES[kind][1]
+        if (flat := self._held.flats.get(kind)) is None:
             import torch
 
             dtype, image = self.tensor(name).dtype, self._held.part(0, self.image_bytes)
-            flat = self._held.flats[entry.dtype] = torch.frombuffer(image, dtype=dtype, count=self.image_bytes // width)
-        if entry.offset % width:
-            return self.tensor(name)
-        return flat.as_strided(entry.shape, strides_of(entry.shape), entry.offset // width)
+            flat = self._held.flats[kind] = torch.frombuffer(image, dtype=dtype, count=self.image_bytes // width)
+        return self.tensor(name) if offset % width else flat.as_strided(shape, strides_of(shape), offset // width)
 
     def _values(self, name: str) -> "List[Tuple[NodeBox, Any]]":
         """A tensor with its place in the whole one, for those who need a part of it. A view of several nodes has more than one."""

@@ -46,7 +46,7 @@ def to_cpu(tensor: torch.Tensor, dtype: torch.dtype | None = None, *, copy: bool
     """Like ``tensor.detach().to("cpu", dtype, copy=copy)``, but with at most one piece of temporary GPU memory."""
     can_skip_detach = copy and type(tensor) is torch.Tensor and not tensor.requires_grad
     tensor = tensor if can_skip_detach else tensor.detach()
-    if tensor.is_cpu and dtype in (None, tensor.dtype):
+    if tensor.is_cpu and (dtype is None or dtype == tensor.dtype):
         return tensor.clone() if copy else tensor  # Avoid to(), which may turn a tensor subclass into a plain tensor.
     cannot_split = type(tensor) is not torch.Tensor or tensor.layout is not torch.strided or tensor.is_quantized
     if tensor.is_cpu or cannot_split:

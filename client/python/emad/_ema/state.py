@@ -169,6 +169,8 @@ def unlist(values: Any, others: Mapping[str, Any], prefixes: tuple[str, ...]) ->
         keys = [key for key in profile if canonical_name(key).startswith(prefixes) and not is_extra(key)]
         return {key: profile.pop(key) for key in keys}
 
+    if not prefixes:
+        return
     moved = {"values": taken(values), "profiles": {name: taken(profile) for name, profile in others.items()}}
     if moved["values"]:
         attach(values, moved, values.values(), UNLISTED)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import zlib
 from collections import OrderedDict
 from collections.abc import Iterable, Mapping
+from ctypes import c_float
 from typing import Any
 
 import torch
@@ -58,13 +59,14 @@ def _fingerprint(tensors: Iterable[Any]) -> int:
                 continue
             tensor = local_part(tensor)
         if not tensor.is_meta:
-            total += zlib.crc32(repr(_sample(tensor).tolist()).encode())
+            total += zlib.crc32(repr(_sample(tensor)).encode())
     return total
 
 
-def _sample(tensor: torch.Tensor) -> torch.Tensor:
+def _sample(tensor: torch.Tensor) -> Any:
     count = tensor.numel()
     stride = count // _SAMPLES or 1
-    if tensor.is_contiguous():  # One operation instead of two counts in a model with thousands of tensors.
-        return tensor.as_strided((-(-count // stride),), (stride,))
-    return tensor.flatten()[::stride]
+    # PyTorch's operations take longer to start than these few values take to read.
+    if type(tensor) is torch.Tensor and tensor.dtype is torch.float32 and tensor.is_cpu and tensor.is_contiguous():
+        return (c_float * count).from_address(tensor.data_ptr())[::stride]
+    return tensor.flatten()[::stride].tolist()

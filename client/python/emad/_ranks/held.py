@@ -9,7 +9,6 @@
 from __future__ import annotations
 
 import functools
-import itertools
 import math
 import operator
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -18,7 +17,7 @@ from typing import Any, NamedTuple
 import torch
 
 from .._errors import ManifestError
-from .._models.members import buffers_in, layers_in, parameters_in
+from .._models.members import layers_in
 from .._models.modules import (
     AsReal,
     Place,
@@ -134,16 +133,20 @@ def _with_parts(held: Held, parts: Sequence[Placed]) -> Held:
 
 def is_spread(module: torch.nn.Module) -> bool:
     """Returns whether a module is sharded with DTensors, ZeRO-3 or FSDP1. It reshards the module first."""
-    reshard(module)
-    tensors = itertools.chain(parameters_in(module), buffers_in(module))
-    return any(is_dtensor(tensor) or hasattr(tensor, "ds_tensor") for tensor in tensors) or any(
-        map(_handle_of, layers_in(module))
-    )
+    layers = list(layers_in(module))
+    _reshard(layers)
+    tables = (table for layer in layers for table in (layer._parameters, layer._buffers))
+    has_shards = any(is_dtensor(one) or hasattr(one, "ds_tensor") for table in tables for one in table.values())
+    return has_shards or any(map(_handle_of, layers))
 
 
 def reshard(module: torch.nn.Module) -> None:
     """Frees parameters that were all-gathered for a forward pass, so that the next pass reads the shards again."""
-    for child in layers_in(module):
+    _reshard(list(layers_in(module)))
+
+
+def _reshard(layers: list[Any]) -> None:
+    for child in layers:
         if hasattr(type(child), "reshard") and any(kind.__name__ == "FSDPModule" for kind in type(child).__mro__):
             child.reshard()
         handle = _handle_of(child)
@@ -153,9 +156,9 @@ def reshard(module: torch.nn.Module) -> None:
         # inside summon_full_params() and still needs the full weights, so do not free them.
         if own is not None and own.data_ptr() == handle.flat_param.data_ptr():
             handle.reshard(True)
-    for parameter in parameters_in(module):
+    for parameter in (one for layer in layers for one in layer._parameters.values()):
         if getattr(getattr(parameter, "ds_status", None), "name", "") == "AVAILABLE":
-            parameter.partition()  # type: ignore[operator]  # This is ZeRO-3's way to reshard.
+            parameter.partition()  # This is ZeRO-3's way to reshard.
 
 
 def elements_of(module: torch.nn.Module, shape_in_ema: Callable[[str], Shape | None]) -> list[tuple[str, int, int]]:

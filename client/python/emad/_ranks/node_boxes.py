@@ -75,7 +75,7 @@ class NodeBox(NamedTuple):
 
 def box_of(name: str, shape: Shape) -> NodeBox:
     """Parses a name such as "w[4:8,0:16 of 12,16]" into a slice. Any other name means the whole tensor."""
-    found = _NAME.fullmatch(name)
+    found = name.endswith("]") and _NAME.fullmatch(name)
     if found:
         runs = [tuple(map(int, run.split(":"))) for run in found[2].split(",")]
         whole = tuple(map(int, found[3].split(",")))

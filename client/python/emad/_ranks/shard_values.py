@@ -75,8 +75,9 @@ def load(
     `parts_in` returns the slices of one of the view's tensors. `metadata` is the EMA's safetensors metadata.
     """
     names = {without_fabric(name): name for name in view}
-    is_sharded = is_placeable(unwrap(module)) or is_spread(unwrap(module))
-    places = Places(unwrap(module))
+    inner = unwrap(module)
+    is_sharded = is_placeable(inner) or is_spread(inner)
+    places = Places(inner)
     # Describing shards would take longer than the copies of a model that has none.
     whole = {} if is_sharded else {canonical_name(place.name): place for place in places.places}
     held = held_for(module, names) if is_sharded or (strict and whole.keys() - names.keys()) else {}
@@ -131,7 +132,7 @@ def _whole_pairs(place: Place, parts: Parts) -> Iterable[tuple[torch.Tensor, tor
     if is_fixed(own):
         return ()
     if own.shape == box.shape == values.shape:
-        return [(own.detach(), values)]
+        return [(own, values)]
     return _pairs(held_at(place), "", own.detach(), {"": parts})
 
 

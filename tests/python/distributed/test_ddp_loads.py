@@ -5,9 +5,11 @@ As a program this file is one rank. Barriers fix the order of the ranks' calls, 
 
 import copy
 import itertools
+import re
 import sys
 import time
 import warnings
+from pathlib import Path
 from unittest import mock
 
 import emad.torch
@@ -91,6 +93,12 @@ def play(way, start, order):
     job.close()
 
 
+def is_of_rank_0(tensor):
+    """Whether a replica's tensor is in a copy that rank 0 shares."""
+    shared = re.findall(r"^(\w+)-(\w+) .*memfd:emad-copy", Path("/proc/self/maps").read_text(), re.M)
+    return any(int(begin, 16) <= tensor.data_ptr() < int(end, 16) for begin, end in shared)
+
+
 def share_one_state(way, start):
     """Ranks that load the same state need no copy of it, and go on to read the updates that rank 0 alone makes."""
     job, saved = started(way, start)
@@ -103,23 +111,21 @@ def share_one_state(way, start):
         job.update(8)
         job.ema.flush()
     elif way == "ModelEMA":
-        assert not job.ema._engine.resumer._role._last.is_own_copy
+        assert all(map(is_of_rank_0, job.ema._engine.resumer.held.views["ema"].values()))
     dist.barrier()
     torch.testing.assert_close(job.read(), (saved["b"][1] + 8) / 2)
     job.close()
 
 
-def publish_the_next_state(start):
+def publish_the_next_state(start, call):
+    """In a loop over checkpoints, rank 0 is ahead."""
     job, saved = started("ModelEMA", start)
     for rank, key in ("0a", "1a", "0b"):
         if int(rank) == dist.get_rank():
             job.load(saved[key][0])
-            job.ema.flush()
+            job.ema.flush() if call == "flush" else job.ema.score(accuracy=1)
         dist.barrier()
-    if dist.get_rank() == 1:
-        with warnings.catch_warnings(record=True) as caught:
-            warnings.simplefilter("always", emad.ResumeWarning)
-            assert torch.equal(job.read(), saved["a"][1]) != bool(caught)
+    assert torch.equal(job.read(), saved["ba"[dist.get_rank()]][1]), (start, call)
     job.close()
 
 
@@ -242,7 +248,8 @@ def play_loads(way):
         if not is_local:
             share_one_state(way, start)
         if way == "ModelEMA":
-            publish_the_next_state(start)
+            for call in ("flush", "score"):
+                publish_the_next_state(start, call)
             for other in WAYS[1:4] + WAYS[-2:]:  # `make check` runs this way alone.
                 play(other, start, ORDERS[0])
     if way == "ModelEMA":

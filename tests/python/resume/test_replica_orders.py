@@ -9,7 +9,6 @@ may do nothing until the next backward pass. So a replica that then waits withou
 
 import contextlib
 import threading
-import warnings
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import NamedTuple
@@ -138,7 +137,7 @@ class Bench:
         expected = lambda: SimpleNamespace(updates=STORED.updates)
         self.inquiry = SimpleNamespace(opening=SimpleNamespace(replaces=False), expected=expected, is_loaded_late=bool)
         self.follower = replicas.Follower(session, pusher, None, self, self, None)
-        self.follower._is_shared = lambda state: self.values() == state.profiles
+        self.follower._has_values = lambda copy, state: copy is not None and copy.state.profiles == state.profiles
         monkeypatch.setattr(replicas, "Script", lambda _: Script())
         monkeypatch.setattr(held, "attach", self.attach)
         monkeypatch.setattr(held, "of_state", lambda _, state, step: Copy(state, step))
@@ -223,15 +222,11 @@ class Bench:
 
     def read(self):
         rank_0 = self.rank_0
-        with warnings.catch_warnings(record=True) as caught, contextlib.suppress(*[emad.Error] * rank_0.has_ended):
-            warnings.simplefilter("always")
+        with contextlib.suppress(*[emad.Error] * rank_0.has_ended):
             self.follower.peek()
         record, own = self.session.record, rank_0.record.reading
         if record.reading.copy is None and record.pushed_step > rank_0.daemon.updates:
             raise Deadlock(f"the replica waits for step {record.pushed_step}, which rank 0 does not push")
-        if caught:  # "A slow rank may read rank 0's next state, with a ResumeWarning."
-            assert self.loaded and rank_0.loads > self.follower._last.loads
-            self.loaded = ()
         if self.loaded:  # "Until the next update, each rank reads the state that it has loaded."
             assert self.values() == self.loaded
         elif not (

@@ -49,7 +49,7 @@ class Replica(NamedTuple):
     has_loaded: bool = False
     """Whether this rank has loaded a state, and neither it nor rank 0 has updated since."""
     is_own_copy: bool = False
-    """Whether that state is in this process's own memory, and not in rank 0's."""
+    """Whether that state is in another copy than the one that rank 0 reads."""
     has_own_count: bool = False
     """Whether that state has an update count."""
     last_load: tuple[int, int] = (0, 0)
@@ -82,9 +82,8 @@ def on_note(replica: Replica, news: News) -> Next:
 
 
 def on_passing_note(replica: Replica, note: Note) -> Replica:
-    """Gives up the state that this rank has loaded if rank 0 has updated it, or overwritten it at the daemon."""
-    is_overwritten = replica.record.reading.copy is None and note.loads > replica.loads
-    is_gone = _is_open(note) and replica.is_recent(note) and (is_overwritten or not note.has_loaded)
+    """Gives up the state that this rank has loaded if rank 0 has updated it."""
+    is_gone = _is_open(note) and replica.is_recent(note) and not note.has_loaded
     return replica.having_seen(note)._replace(has_loaded=replica.has_loaded and not is_gone)
 
 
@@ -102,12 +101,10 @@ def on_load(replica: Replica, news: News, state: Incoming) -> Next:
 
 
 def may_share(replica: Replica, state: Incoming) -> bool:
-    """Whether rank 0's copy or the daemon may have the state that on_load() was given, and will keep it."""
+    """Whether rank 0's copy may have the state that on_load() was given."""
     note = replica.note
-    # Rank 0's next load would overwrite a run without updates at once.
-    stays_at_daemon = _is_open(note) and note.updates > 0 and not note.may_be_undone
     is_same_load = replica.is_recent(note) and state.updates in (None, note.updates)
-    return is_same_load and (replica.record.reading.copy is not None or stays_at_daemon)
+    return is_same_load and replica.record.reading.copy is not None
 
 
 def on_loaded(replica: Replica, state: Incoming, own: Copy | None) -> Replica:

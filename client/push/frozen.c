@@ -167,13 +167,30 @@ void frozen_seal(struct frozen *frozen, const struct fill *fill, const uint8_t *
 	note->checksum = frozen->checksum = chain[0];
 }
 
+void frozen_list_dropped(const struct frozen *frozen, const struct fill *fill, uint8_t *ret_dropped,
+			 struct frozen_note *note)
+{
+	memset(ret_dropped, 0, fill->place_count);
+	for (uint32_t i = 0; i < frozen->count; i++)
+		ret_dropped[frozen->pieces[i].index] = frozen->pieces[i].is_dropped;
+	note->dropped = frozen->dropped;
+}
+
 void frozen_describe(const struct fill *fill, const uint64_t *versions, struct frozen_note *note)
 {
-	for (uint32_t i = 0, bit = 0; i < fill->place_count && bit < FROZEN_COUNT_MAX; i++) {
-		if (fill->places[i].bytes < FROZEN_BYTES_MIN)
+	/* A frozen piece that is dropped is not in the stage, so it must be copied once a profile keeps it. */
+	uint64_t chain[2] = {0, note->dropped};
+	bool has_frozen = false;
+
+	for (uint32_t i = 0, bit = 0; i < fill->place_count; i++) {
+		has_frozen = has_frozen || versions[i] != 0;
+		if (fill->places[i].bytes < FROZEN_BYTES_MIN || bit == FROZEN_COUNT_MAX)
 			continue;
 		note->bits[bit / 8] |= (uint8_t)((versions[i] != 0) << bit % 8);
 		bit++;
 	}
-	note->checksum = layout_checksum(versions, fill->place_count * sizeof(versions[0])) | 1;
+	if (!has_frozen)
+		return;
+	chain[0] = layout_checksum(versions, fill->place_count * sizeof(versions[0]));
+	note->checksum = layout_checksum(chain, sizeof(chain)) | 1;
 }

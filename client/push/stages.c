@@ -128,6 +128,23 @@ void stage_map_thaw(const struct stage_map *map, uint32_t stage)
 		*frozen_note_of(map->bytes, stage) = (struct frozen_note){0};
 }
 
+uint32_t stage_map_dropped(const struct stage_map *map)
+{
+	const struct stage_header *header = (const void *)map->bytes;
+
+	return map->is_shared ? atomic_load_explicit(&header->dropped, memory_order_relaxed) : 0;
+}
+
+uint32_t stages_dropped(struct stages *stages, uint64_t number)
+{
+	uint32_t dropped;
+
+	pthread_mutex_lock(&stages->lock);
+	dropped = stages->number == number ? stage_map_dropped(&stages->map) : 0;
+	pthread_mutex_unlock(&stages->lock);
+	return dropped;
+}
+
 uint64_t stages_note(struct stages *stages, uint64_t number, uint32_t stage, const struct frozen_note *note)
 {
 	uint64_t before = 0;

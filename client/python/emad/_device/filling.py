@@ -65,6 +65,7 @@ class Filling:
             if self.is_given_up:
                 return 1
             is_whole = push.snapshot.is_whole()
+            push.snapshot.finish(push.copy.memory)
             push.snapshot.release()
             if not is_whole:
                 raise ChangedError(

@@ -35,6 +35,10 @@ class Checksum:
             if len(indices):
                 self._indices[number], self._factors[number] = indices, factors
 
+    def indices(self, number: int) -> torch.Tensor | None:
+        """Returns the flat indices of a tensor's elements that count, or None if none does."""
+        return self._indices.get(number)
+
     def metadata(self, tensors: Sequence[torch.Tensor]) -> dict[str, str]:
         """Returns the checksum as metadata for a push."""
         return {"emad.weights": f"{self.of(tensors):016x}"}

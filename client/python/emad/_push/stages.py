@@ -54,11 +54,15 @@ class Stages:
             self.library.emad_stage_take(self._open_handle(), byref(mapped), milliseconds(timeout), byref(stage))
         )
 
-    def freeze(self, step: int, mapped: CStages, stage: int, versions: Any) -> bool:
-        """Marks the frozen tensors in a staging buffer that was taken, and returns whether it has them already."""
-        code = int(self.library.emad_stage_freeze(self._open_handle(), step, byref(mapped), stage, versions))
+    def freeze(self, step: int, mapped: CStages, stage: int, versions: Any) -> tuple[bool, bytes]:
+        """Marks the frozen and the dropped tensors in a staging buffer that was taken.
+
+        Returns whether it has the frozen ones already, and a byte for each tensor that says whether it is dropped.
+        """
+        dropped = (ctypes.c_uint8 * len(versions))()
+        code = int(self.library.emad_stage_freeze(self._open_handle(), step, byref(mapped), stage, versions, dropped))
         _library.check(min(code, 0))
-        return code == 1
+        return code == 1, bytes(dropped).rstrip(b"\0")
 
     def give_back(self, mapped: CStages, stage: int) -> None:
         """Releases a staging buffer without pushing it."""

@@ -10,6 +10,7 @@ import emad
 import emad.torch
 import pytest
 import torch
+import torchscript
 from ema_classes import KINDS
 from emad._ema import module_source
 from test_whole_models import CASES, HALF, Merging, Net
@@ -370,7 +371,7 @@ def test_a_model_to_which_a_layer_refers_is_freed_with_its_ema(client, name):
 
 TRACES = {
     "export": lambda module, x: torch.export.export(module, (x,), strict=False).module()(x),
-    "trace": lambda module, x: torch.jit.trace(module, x, check_trace=False)(x),
+    "trace": lambda module, x: torchscript.trace(module, x, check_trace=False)(x),
     "grad": lambda module, x: torch.func.grad(lambda x: module(x).square().sum() / 2)(x),
     "inference": lambda module, x: torch.inference_mode()(module)(x),
     "compile": lambda module, x: torch.compile(module, backend="eager")(x),
@@ -384,6 +385,7 @@ class Collecting(nn.Module):
 
 
 @pytest.mark.long
+@pytest.mark.quick("inference")
 @pytest.mark.skipif(torch.__version__ < (2, 4), reason="this PyTorch has not all of these ways")
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 @pytest.mark.parametrize("way", TRACES)

@@ -8,8 +8,8 @@ def script(module):
     return _function("script")(module)
 
 
-def trace(module, example):
-    return _function("trace")(module, example)
+def trace(module, example, **options):
+    return _function("trace")(module, example, **options)
 
 
 def _function(name):

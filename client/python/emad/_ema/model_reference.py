@@ -20,6 +20,7 @@ from .._models.loading import is_plain
 from .._models.members import entries_in
 from .._models.modes import writing_layers
 from .._models.modules import unwrap
+from .._models.optimizers import weakly
 from .._models.saving import saves_in_own_way
 from .._models.template import Template
 
@@ -62,7 +63,17 @@ class ModelReference:
         self._parts = {key: value.detach() for key, value in own.items() if is_plain(value)}
         self._parts.update((key, own[key]) for key in _TABLES if key in own)
         self._module, self._model = weakref.ref(module), weakref.ref(self.model)
-        self.cancel = call_when_freed(module, on_free)
+        forget = weakly(self._forget)
+
+        def freed() -> None:
+            forget()
+            on_free()
+
+        self.cancel = call_when_freed(module, freed)
+
+    def _forget(self) -> None:
+        """The garbage collector of Python 3.15 clears weak references only after it has run the finalizers."""
+        self._module = self._model = lambda: None
 
     @functools.cached_property
     def _shell(self) -> torch.nn.Module:

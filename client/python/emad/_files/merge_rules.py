@@ -72,6 +72,7 @@ def compute(
     reader = _callback(_READER, address_of, raised)
     piece = abi.CMergePiece(_encoded(name), rule, rows, len(rows), dtype.name.encode(), result.nbytes, reader)
     _library.call_with_progress(_library.load().emad_merge_values, (ctypes.byref(piece), result.ctypes.data), raised)
+    values = None  # The callback is part of a reference cycle, which would keep the array until a collection.
 
 
 def check_inputs(

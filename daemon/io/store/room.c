@@ -48,8 +48,8 @@ void files_room_read(const char *path, struct disk_facts *facts)
 		*facts = (struct disk_facts){disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize};
 }
 
-/* btrfs reports deleted files as free only after its next commit. Returns whether it has committed. */
-static bool deletions_commit(int directory)
+/* The free space of btrfs shows writes and deletions only after its next commit. Returns whether it has committed. */
+static bool changes_commit(int directory)
 {
 	struct statfs disk;
 
@@ -80,6 +80,7 @@ int files_room_check(const struct files_place *place, int directory, uint64_t by
 		     struct reason *reason)
 {
 	uint64_t left_bytes;
+	bool is_tight;
 
 	room->write_bytes = bytes;
 	room->yield_bytes = 0;
@@ -90,7 +91,8 @@ int files_room_check(const struct files_place *place, int directory, uint64_t by
 	if (room->shard_count > 1 && (room->is_remote || has_node_directories(place)))
 		room->reserve_bytes *= room->shard_count;
 	room->shard_count = 1;
-	if (room->free_bytes < bytes + room->reserve_bytes && room->may_follow_deletion && deletions_commit(directory))
+	is_tight = room->free_bytes / 2 < bytes + room->reserve_bytes;
+	if (is_tight && room->may_follow_deletion && changes_commit(directory))
 		(void)free_measure(place, directory, room);
 	if (room->free_bytes + room->freed_bytes < bytes) {
 		room->refusal = ROOM_FULL;

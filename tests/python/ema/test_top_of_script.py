@@ -65,7 +65,8 @@ def lines_with(word, job):
 
 def test_with_a_name_the_warning_and_the_error_say_where_to_create_it(train, name):
     job = train(name, "top")
-    (warning,), (error,) = lines_with("UsageWarning", job), lines_with("ExistsError: ", job)
+    errors = lines_with("ExistsError: ", job) or lines_with("ForkedError: ", job)  # The latter under a fork server.
+    (warning,), error = lines_with("UsageWarning", job), errors[-1]
     assert job.returncode != 0 and GUARD in warning and GUARD in error
     assert job.stderr.index(warning) < job.stderr.index("is in use")
 

@@ -277,7 +277,8 @@ def test_a_reader_adds_nothing_to_the_finalizers_that_python_goes_through_at_its
 def test_the_interpreter_may_end_while_a_push_is_under_way(run_python, name):
     done = run_python(EXIT_UNDER_LOAD, name)
     assert done.stdout == "done\nplain 0\ndone\nthread 0\ndone\nraise 1\n", done.stderr
-    assert done.returncode == 0 and done.stderr.count("Error") == done.stderr.count("RuntimeError: as planned") == 1, done.stderr
+    errors = [line for line in done.stderr.splitlines() if "Error" in line and not line.startswith("    raise ")]
+    assert done.returncode == 0 and errors == ["RuntimeError: as planned"], done.stderr
 
 
 INTERRUPTED = """

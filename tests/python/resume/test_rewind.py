@@ -46,6 +46,15 @@ def test_a_first_push_that_would_be_ignored_raises_and_its_advice_works(client, 
 
 
 @pytest.mark.filterwarnings("ignore::emad.ResumeWarning")
+def test_a_rerun_from_the_first_step_is_not_advised_to_roll_back(client, name):
+    trained(client, name, 4)
+    with client.trainer(name, weights(0), profiles=HALF) as trainer, pytest.raises(emad.ExistsError) as caught:
+        trainer.push(1, weights(9))
+    assert "rewind" not in str(caught.value)
+    with client.trainer(name, weights(0), profiles=HALF, resume="never") as trainer:
+        assert trainer.push(1, weights(9), wait=True).outcome == "applied"
+
+
 def test_a_seed_behind_the_run_raises_and_its_advice_works(client, name):
     trained(client, name, 4)
     with client.trainer(name, weights(0), profiles=HALF, start_step=2) as trainer:

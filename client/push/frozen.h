@@ -62,7 +62,7 @@ bool frozen_prepare(struct frozen *frozen, struct fill *fill, const void *const 
 /* Writes the checksum of a stage that was filled whole. */
 void frozen_seal(struct frozen *frozen, const struct fill *fill, const uint8_t *stage, struct frozen_note *note);
 
-/* For a stage that the program fills itself: sets a byte for each piece of `fill`, and notes that the stage lacks those. */
+/* For a stage that the program fills itself: sets a byte for each piece, and notes that the stage lacks those. */
 void frozen_list_dropped(const struct frozen *frozen, const struct fill *fill, uint8_t *ret_dropped,
 			 struct frozen_note *note);
 

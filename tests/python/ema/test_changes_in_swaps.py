@@ -86,3 +86,27 @@ def test_a_layer_that_was_replaced_since_the_last_update_gets_the_ema(client):
         expected, model[0] = model[0].weight.detach().clone(), torch.nn.Linear(2, 2)
         with ema.average_parameters(model):
             torch.testing.assert_close(model[0].weight.detach(), expected)
+
+
+def _rename_bias(layer):
+    layer.offset = layer.bias
+    del layer.bias
+
+
+LOSSES = {
+    "a buffer is None": lambda model: setattr(model[1], "running_mean", None),
+    "a parameter is None": lambda model: setattr(model[1], "bias", None),
+    "renamed": lambda model: _rename_bias(model[1]),
+    "sparse": lambda model: setattr(model[1], "bias", torch.nn.Parameter(model[1].bias.detach().to_sparse())),
+}
+
+
+@pytest.mark.parametrize("loss", LOSSES)
+def test_a_model_that_has_lost_a_tensor_since_its_last_update_gets_the_others(client, name, loss):
+    job = Training("ModelEMA", name=name, client=client).train(3)
+    with job.ema as ema:
+        averaged, raw = ema.state_dict()["ema"]["0.weight"], job.model[0].weight.detach().clone()
+        LOSSES[loss](job.model)
+        with ema.average_parameters(job.model):
+            assert torch.equal(job.model[0].weight, averaged)
+        assert torch.equal(job.model[0].weight, raw)

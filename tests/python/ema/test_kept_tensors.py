@@ -114,6 +114,15 @@ def test_what_a_script_keeps_is_never_stale_and_only_an_alias_costs_a_copy_per_u
         torch.testing.assert_close(*map(use, kept), atol=1e-4, rtol=1e-4)
 
 
+@pytest.mark.skipif(not hasattr(torch, "func"), reason="this torch has no torch.func")
+def test_a_state_dict_can_be_taken_inside_a_transform(pair: Pair) -> None:
+    def gradient(ema):
+        return torch.func.grad(lambda x: torch.func.functional_call(ema, ema.state_dict(), (x,)).sum())(X)
+
+    pair.train()
+    torch.testing.assert_close(gradient(pair.ours), gradient(pair.theirs))
+
+
 @pytest.mark.skipif(not hasattr(torch._C, "_storage_Use_Count"), reason="a search for aliases is not always due")
 def test_updates_are_cheap_again_once_the_alias_is_gone(pair: Pair) -> None:
     kept = pair.ours.module[0].weight.data

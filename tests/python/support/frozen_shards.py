@@ -8,7 +8,7 @@ MARK = 12345
 
 
 def check_frozen_base(model, net, step, gathered):
-    """`net.base` is a frozen embedding of 40,000 rows. Inside `gathered()` the whole weights can be read and written."""
+    """`net.base` is a frozen embedding of 40,000 rows. Inside `gathered()` the whole weights can be written."""
 
     def whole():
         with gathered():

@@ -68,5 +68,7 @@ def _sample(tensor: torch.Tensor) -> Any:
     stride = count // _SAMPLES or 1
     # PyTorch's operations take longer to start than these few values take to read.
     if type(tensor) is torch.Tensor and tensor.dtype is torch.float32 and tensor.is_cpu and tensor.is_contiguous():
-        return (c_float * count).from_address(tensor.data_ptr())[::stride]
+        has_memory = (address := tensor.data_ptr()) > 4 * tensor.storage_offset()  # FSDP frees storages, for example.
+        if has_memory:
+            return (c_float * count).from_address(address)[::stride]
     return tensor.flatten()[::stride].tolist()

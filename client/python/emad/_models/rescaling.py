@@ -33,7 +33,7 @@ class Flags:
         entries = ((table, key) for table in tables for key in table.keys() - _OF_PYTORCH)
         self._flags = [(table, key, table[key]) for table, key in entries if type(table[key]) is bool]
         plain = (one for one in parameters_in(model) if type(one) is torch.nn.Parameter) if self._flags else ()
-        swapped: list[torch.Tensor] = [one for one in plain if swap.raw_of(one) is not None]
+        swapped: list[torch.Tensor] = [one for one in plain if swap.has(one)]
         self._watch = Watch(lambda: swapped)
         self._watch.reset(values=all(one.is_cpu for one in swapped))
 

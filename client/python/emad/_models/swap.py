@@ -136,6 +136,9 @@ class Swap:
         if interrupt is not None:
             raise interrupt
 
+    def has(self, tensor: torch.Tensor) -> bool:
+        return tensor.layout is torch.strided and self.raw_of(tensor) is not None
+
     def raw_of(self, tensor: torch.Tensor) -> torch.Tensor | None:
         """Returns the backup of a tensor, or None if this swap has none."""
         return self._saved.get(memory_key(tensor))

@@ -233,8 +233,8 @@ def _partition(place: Place, parameter: Any) -> Held:
 
 
 # The rest of this file supports FullyShardedDataParallel (FSDP1) through private members of PyTorch: a wrapped module's
-# `_handle`, and its flat parameter's `_param_infos`, `_params`, `_shapes` and `_shared_param_infos` (the tensors in
-# it), `_shard_param_infos` (this rank's range of each) and `_local_shard` (this rank's memory).
+# `_handle`, and its flat parameter's `_param_infos`, `_shapes` and `_shared_param_infos` (the tensors in it),
+# `_shard_param_infos` (this rank's range of each) and `_local_shard` (this rank's memory).
 #
 # The public APIs do not suffice, for two reasons. First, apply(), summon_full_params() and state_dict() gather the full
 # weights, so a rank cannot call them on its own. Second, the root module keeps its full weights after a forward pass,
@@ -268,12 +268,12 @@ def _flat(module: torch.nn.Module) -> tuple[dict[str, Held], set[int]]:
 
 def _in_flat(flat: Any, prefix: str) -> Iterator[Held]:
     found = {}
-    for index, (info, shape, shard) in enumerate(zip(flat._param_infos, flat._shapes, flat._shard_param_infos)):
+    for info, shape, shard in zip(flat._param_infos, flat._shapes, flat._shard_param_infos):
         boxes = []
         if shard.in_shard:
             begin, end = shard.intra_param_start_idx, shard.intra_param_end_idx + 1
             boxes = flat_boxes(tuple(shape), begin, end, shard.offset_in_shard)
-        found[info.module_name, info.param_name] = tuple(shape), boxes, functools.partial(_parameter_in, flat, index)
+        found[info.module_name, info.param_name] = tuple(shape), boxes, functools.partial(_parameter_in, flat, info)
     for shared in flat._shared_param_infos:
         found[shared.module_name, shared.param_name] = found[shared.prim_module_name, shared.prim_param_name]
     for place, (shape, boxes, parameter) in found.items():
@@ -281,6 +281,7 @@ def _in_flat(flat: Any, prefix: str) -> Iterator[Held]:
         yield Held(name, shape, flat.dtype, False, boxes, lambda: getattr(flat, "_local_shard", flat), parameter)
 
 
-def _parameter_in(flat: Any, index: int) -> Any:
+def _parameter_in(flat: Any, info: Any) -> Any:
     """With use_orig_params=True, frozen and trained parameters can share a flat one."""
-    return flat._params[index] if flat._params else flat
+    original = getattr(info.module, info.param_name, None)
+    return original if isinstance(original, torch.nn.Parameter) else flat

@@ -138,9 +138,8 @@ def test_accelerate_loads_the_mean_of_each_model_and_of_a_registered_ema(run):
             model.reset_parameters()
         states.append(copy.deepcopy([model.state_dict() for model in models]))
         accelerator.save_state(f"step-{step}")
-    done, registered = run("merge", "step-0", "step-1", "-o", "merged"), "custom_checkpoint_0.pkl"
-    assert done.returncode == 0 and registered in done.stderr and done.stderr.count("warning:") == 1, done.stderr
-    assert run("merge", *glob.glob(f"step-*/{registered}"), "-o", f"merged/{registered}").returncode == 0
+    done = run("merge", "step-0", "step-1", "-o", "merged")
+    assert done.returncode == 0 and "warning:" not in done.stderr, done.stderr
     accelerator.load_state("merged")
     for model, saved in zip(models, zip(*states)):
         assert_mean(model.state_dict(), saved)

@@ -3,7 +3,7 @@
  *
  * The pages are write-protected through a userfaultfd whose faults the kernel resolves by itself, so the program
  * notices nothing. That needs Linux 6.7, and a container may forbid it. All memory then counts as written. Writes by
- * devices, and by other processes to shared memory, pass by the page tables.
+ * devices pass by the page tables, and so do those to shared memory and mapped files (backing.h).
  *
  * Any thread may call these, and the memory of several callers may overlap.
  */

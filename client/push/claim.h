@@ -30,8 +30,16 @@ int claim_heed(struct registration *registration, int code);
 int claim_ask(struct registration *registration, const struct request *request, int64_t deadline_ms,
               struct client_answer *ret_answer, struct reason *reason);
 
+/* A free stage, as the reply to `reserve` describes it. */
+struct offer {
+	uint32_t stage;
+	bool takes_patches; /* older daemons do not */
+	uint64_t frozen;
+	uint32_t dropped;
+};
+
 /* Has the daemon choose a stage of the rank that is free, and waits until there is one. STATUS_EBUSY. */
-int claim_reserve(struct registration *registration, int64_t until_ms, uint32_t *ret_stage, struct reason *reason);
+int claim_reserve(struct registration *registration, int64_t until_ms, struct offer *ret_offer, struct reason *reason);
 
 /* Tells the daemon the ballot of emad_voters, as every new claim must. */
 int claim_ballot(struct registration *registration, int64_t deadline_ms, struct reason *reason);

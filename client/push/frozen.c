@@ -50,6 +50,8 @@ void frozen_finish(struct frozen *frozen)
 {
 	if (frozen->is_watching)
 		page_watch_end();
+	for (uint32_t i = 0; i < frozen->count; i++)
+		backing_forget(&frozen->pieces[i].backing);
 	free(frozen->pieces);
 	*frozen = (struct frozen){0};
 }
@@ -83,10 +85,16 @@ void frozen_drop(struct frozen *frozen, const struct fill *fill, const struct re
 void frozen_sample(const struct frozen *frozen, const struct manifest *manifest, const void *const *data,
 		   uint8_t *stage, struct frozen_note *note)
 {
-	for (const struct frozen_piece *piece = frozen->pieces; piece < frozen->pieces + frozen->count; piece++)
-		if (piece->is_dropped)
-			weights_sum_copy(manifest, piece->index, data[piece->index],
-					 stage + manifest->pieces[piece->index].stage_offset);
+	for (const struct frozen_piece *piece = frozen->pieces; piece < frozen->pieces + frozen->count; piece++) {
+		const struct piece *own = &manifest->pieces[piece->index];
+		const uint64_t bytes = dtype_bytes(manifest->tensors[own->tensor].dtype);
+		uint64_t places[SUM_TERM_COUNT_MAX];
+		const uint32_t count = piece->is_dropped ? weights_sum_places(manifest, piece->index, places) : 0;
+
+		for (uint32_t i = 0; i < count; i++)
+			memcpy(stage + own->stage_offset + places[i] * bytes,
+			       (const uint8_t *)data[piece->index] + places[i] * bytes, bytes);
+	}
 	note->dropped = frozen->dropped;
 }
 
@@ -106,7 +114,7 @@ static bool windows_differ(const uint8_t *values, const uint8_t *copy, uint64_t 
 
 /* copy: the piece in the stage, or NULL if the stage lacks it. The piece is watched from now on in either case. */
 static bool piece_differs(const struct frozen *frozen, struct frozen_piece *piece, const struct fill *fill,
-			  const uint8_t *values, const uint8_t *copy)
+			  const uint8_t *values, const uint8_t *copy, struct backing_round *round)
 {
 	const uint64_t bytes = fill->places[piece->index].bytes, page_bytes = (uint64_t)getpagesize();
 	/* The first and the last page hold other things too. */
@@ -114,9 +122,12 @@ static bool piece_differs(const struct frozen *frozen, struct frozen_piece *piec
 	const bool is_untouched =
 		begin + page_bytes <= bytes && page_watch_is_untouched(values + begin, end - begin, &piece->mark);
 
+	/* A new mapping at the same address is not watched, so it counts as touched. */
+	if (!is_untouched || piece->data != values)
+		backing_forget(&piece->backing);
 	if (!copy)
 		return false;
-	if (!is_untouched || piece->data != values)
+	if (!is_untouched || piece->data != values || !backing_is_untouched(&piece->backing, round, values, bytes))
 		return memcmp(values, copy, bytes) != 0;
 	return memcmp(values, copy, begin) != 0 || memcmp(values + end, copy + end, bytes - end) != 0 ||
 	       windows_differ(values, copy, bytes, frozen->turn, fill->stage_bytes / COMPARED_BYTES + 1);
@@ -126,6 +137,7 @@ bool frozen_prepare(struct frozen *frozen, struct fill *fill, const void *const 
 		    struct frozen_note *note)
 {
 	uint8_t bits[sizeof(note->bits)] = {0};
+	struct backing_round round = {0};
 	bool is_current;
 
 	frozen->turn++;
@@ -134,13 +146,14 @@ bool frozen_prepare(struct frozen *frozen, struct fill *fill, const void *const 
 
 		if (piece->version == 0 || piece->has_changed || piece->is_dropped)
 			continue;
-		piece->has_changed =
-			piece_differs(frozen, piece, fill, data[piece->index],
-				      frozen_note_has(note, i) ? stage + fill->places[piece->index].offset : NULL);
+		piece->has_changed = piece_differs(
+			frozen, piece, fill, data[piece->index],
+			frozen_note_has(note, i) ? stage + fill->places[piece->index].offset : NULL, &round);
 		piece->data = data[piece->index];
 		if (!piece->has_changed)
 			bits[i / 8] |= (uint8_t)(1U << i % 8);
 	}
+	backing_round_finish(&round);
 	is_current = note->checksum != 0 && note->checksum == frozen->checksum &&
 		     memcmp(bits, note->bits, sizeof(bits)) == 0;
 	if (!is_current)

@@ -1,9 +1,9 @@
 /*
  * Fills a stage without copying the frozen weights that it has already (proto/wire/frozen.h).
  *
- * The program says which pieces are frozen. One is compared whole if the program or the kernel (page_watch.h) says that
- * it may have been written, as PyTorch does not know of writes through .data. Neither knows what devices and other
- * processes write, so each push also compares a few windows of every piece, which move on until they have covered it. A
+ * The program says which pieces are frozen. One is compared whole if the program or the kernel (page_watch.h,
+ * backing.h) says that it may have been written, as PyTorch does not know of writes through .data. Neither knows what
+ * devices write, so each push also compares a few windows of every piece, which move on until they have covered it. A
  * piece that has changed is copied in every push from then on.
  *
  * Pieces that all profiles drop are left out too, frozen or not.
@@ -15,6 +15,7 @@
 #include <stdbool.h>
 #include <stdint.h>
 
+#include "client/memory/backing.h"
 #include "client/push/fill.h"
 #include "client/push/registration.h"
 #include "proto/wire/frozen.h"
@@ -26,6 +27,7 @@ struct frozen_piece {
 	const void
 		*data; /* where it was last compared whole or copied; only compared. NULL: it may have changed since */
 	uint64_t mark; /* for page_watch_is_untouched */
+	struct backing backing;
 	bool has_changed;
 	bool is_dropped;
 };

@@ -6,19 +6,24 @@
  */
 #pragma once
 
-#include "client/push/registration.h"
+#include "client/push/claim.h"
+#include "client/push/patches.h"
 
 /* Claims the registration's stages at the daemon. Makes the trainer's own stages, if there are none. */
 int remote_attach(struct registration *registration, int64_t deadline_ms, struct reason *reason);
 
 struct remote_push {
 	struct registration *registration;
-	const struct request *request; /* the push itself; names the daemon's stage */
-	uint32_t stage;                /* the trainer's stage that has the snapshot */
-	enum dtype wire;               /* of the values on the way; RUNS_AS_KEPT */
+	struct request *request; /* the push itself */
+	struct offer offer;      /* the daemon's stage */
+	const struct frozen *unsent;
+	bool is_seed;
+	uint32_t stage;  /* the trainer's stage that has the snapshot */
+	enum dtype wire; /* of the values on the way; RUNS_AS_KEPT */
 	int64_t until_ms;
 	bool is_patient; /* the push may take longer, as long as each part gets through within the client's timeout */
+	struct patches patches; /* set by remote_push; without ranges the whole snapshot is sent */
 };
 
 /* Sends the snapshot, and then its push. Sends again what did not arrive. Returns as client_call does. */
-int remote_push(const struct remote_push *push, struct client_answer *ret_answer, struct reason *reason);
+int remote_push(struct remote_push *push, struct client_answer *ret_answer, struct reason *reason);

@@ -124,8 +124,7 @@ int stage_map_init(struct stage_map *map, int fd, const struct manifest *manifes
 
 void stage_map_thaw(const struct stage_map *map, uint32_t stage)
 {
-	if (map->is_shared)
-		*frozen_note_of(map->bytes, stage) = (struct frozen_note){0};
+	*frozen_note_of(map->bytes, stage) = (struct frozen_note){0};
 }
 
 uint32_t stage_map_dropped(const struct stage_map *map)
@@ -150,7 +149,7 @@ uint64_t stages_note(struct stages *stages, uint64_t number, uint32_t stage, con
 	uint64_t before = 0;
 
 	pthread_mutex_lock(&stages->lock);
-	if (stages->number == number && stages->map.is_shared) {
+	if (stages->number == number) {
 		struct frozen_note *own = frozen_note_of(stages->map.bytes, stage);
 
 		before = own->checksum;
@@ -310,9 +309,7 @@ static void newest_move(struct stages *stages, const struct stage_map *before, u
 
 	if (stage != STAGE_NONE) {
 		copy_whole(stage_map_stage(&stages->map, stage), stage_map_stage(before, stages->newest), stage_bytes);
-		stage_map_thaw(&stages->map, stage);
-		if (before->is_shared && stages->map.is_shared)
-			*frozen_note_of(stages->map.bytes, stage) = *frozen_note_of(before->bytes, stages->newest);
+		*frozen_note_of(stages->map.bytes, stage) = *frozen_note_of(before->bytes, stages->newest);
 		stages->uses[stage] = STAGE_TAKEN;
 	}
 	stages->newest = stage;

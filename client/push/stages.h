@@ -60,7 +60,10 @@ uint8_t *stage_map_stage(const struct stage_map *map, uint32_t stage);
 /* Notes that a stage does not hold the frozen weights (proto/wire/frozen.h), because something else is written there. */
 void stage_map_thaw(const struct stage_map *map, uint32_t stage);
 
-/* The stage_header's `dropped`, or 0 if the memory is not shared. */
+/*
+ * The stage_header's `dropped`. 0 if the memory is not shared: a trainer learns of new profiles only when it has
+ * filled its stage, so it copies dropped pieces there, and just does not send them.
+ */
 uint32_t stage_map_dropped(const struct stage_map *map);
 
 /* The same in any thread. 0 if the memory of that number has been replaced. */
@@ -68,7 +71,7 @@ uint32_t stages_dropped(struct stages *stages, uint64_t number);
 
 /*
  * Replaces the note of a stage in any thread, and returns the checksum that it had. NULL thaws the stage. Does nothing if
- * the memory of that number has been replaced, or is not shared.
+ * the memory of that number has been replaced.
  */
 uint64_t stages_note(struct stages *stages, uint64_t number, uint32_t stage, const struct frozen_note *note);
 

@@ -138,22 +138,22 @@ static uint64_t place_of(const struct tensor *tensor, const struct piece *piece,
 	return place;
 }
 
-void weights_sum_copy(const struct manifest *manifest, uint32_t index, const uint8_t *values, uint8_t *copy)
+uint32_t weights_sum_places(const struct manifest *manifest, uint32_t index, uint64_t *ret_places)
 {
-	enum { TERM_COUNT_MAX = 2 * SUM_GROUP_COUNT_MAX * SUM_GROUP_ELEMENTS };
 	const struct piece *piece = &manifest->pieces[index];
 	const struct tensor *tensor = &manifest->tensors[piece->tensor];
-	const uint64_t element_bytes = dtype_bytes(tensor->dtype);
 	const bool is_whole = piece_is_whole(piece, tensor);
-	uint64_t indices[TERM_COUNT_MAX], factors[TERM_COUNT_MAX];
+	uint64_t indices[SUM_TERM_COUNT_MAX], factors[SUM_TERM_COUNT_MAX];
+	uint32_t place_count = 0;
 	const uint32_t count = weights_sum_terms(manifest, piece->tensor, indices, factors);
 
 	for (uint32_t i = 0; i < count; i++) {
 		const uint64_t place = is_whole ? indices[i] : place_of(tensor, piece, indices[i]);
 
 		if (place != UINT64_MAX)
-			memcpy(copy + place * element_bytes, values + place * element_bytes, element_bytes);
+			ret_places[place_count++] = place;
 	}
+	return place_count;
 }
 
 uint64_t weights_sum_piece(const struct manifest *manifest, uint32_t index, const void *values)

@@ -19,6 +19,7 @@ enum {
 	SUM_GROUP_ELEMENTS = 16, /* a cache line of floats */
 	SUM_GROUP_COUNT = 1024,  /* groups of all tensors together, or one of each; a single tensor has less than twice its share */
 	SUM_GROUP_COUNT_MAX = 8, /* a tensor's share */
+	SUM_TERM_COUNT_MAX = 2 * SUM_GROUP_COUNT_MAX * SUM_GROUP_ELEMENTS,
 };
 
 /* The sum of one piece of a finished manifest. values: as in a stage, but they may begin at any byte. */
@@ -27,8 +28,8 @@ uint64_t weights_sum_piece(const struct manifest *manifest, uint32_t piece, cons
 /* Lists the elements of a tensor that count, and their factors. Returns how many they are. */
 uint32_t weights_sum_terms(const struct manifest *manifest, uint32_t tensor, uint64_t *ret_indices, uint64_t *ret_factors);
 
-/* Copies only those elements of a piece that count. */
-void weights_sum_copy(const struct manifest *manifest, uint32_t piece, const uint8_t *values, uint8_t *copy);
+/* Lists where a piece has elements that count, at most SUM_TERM_COUNT_MAX. Returns how many they are. */
+uint32_t weights_sum_places(const struct manifest *manifest, uint32_t piece, uint64_t *ret_places);
 
 /* The sum of all pieces in a stage. */
 uint64_t weights_sum(const struct manifest *manifest, const uint8_t *stage);

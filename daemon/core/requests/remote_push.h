@@ -14,6 +14,9 @@
 #include "daemon/core/requests/call.h"
 #include "proto/wire/runs.h"
 
+/* Adds to the reply to `reserve` what a trainer need not send to that stage. */
+void remote_offer(const struct model *model, uint32_t rank, uint32_t stage, struct reply *reply);
+
 /* See service_body_place. */
 uint8_t *remote_body_place(struct service *service, const struct instant *now, const struct exchange *exchange,
                            const uint8_t *header, size_t header_bytes, uint64_t body_bytes);

@@ -201,8 +201,7 @@ def test_a_write_is_averaged_at_once_where_the_kernel_does_not_watch_pages(clien
 
 
 @pytest.mark.parametrize("is_shared_by_pytorch", [True, False])
-def test_a_write_by_another_process_is_found(client, name, is_shared_by_pytorch):
-    """It is found at once after share_memory(), and in time in memory that the script has mapped."""
+def test_a_write_by_another_process_is_averaged_at_once(client, name, is_shared_by_pytorch):
     model = make_model(rows=9000)
     weight = model["second"].weight
     if is_shared_by_pytorch:
@@ -211,7 +210,7 @@ def test_a_write_by_another_process_is_found(client, name, is_shared_by_pytorch)
         weight.data = torch.frombuffer(mmap.mmap(-1, 4 * weight.numel()), dtype=weight.dtype).view_as(weight)
     values = weight.numpy()
     with emad.torch.ModelEMA(model, schedule="constant:decay=0", client=client, name=name) as ema:
-        for step in range(7 if is_shared_by_pytorch else 20):
+        for step in range(7):
             if step == 6:
                 if (child := os.fork()) == 0:
                     values[4321, 0] += 1
@@ -219,6 +218,52 @@ def test_a_write_by_another_process_is_found(client, name, is_shared_by_pytorch)
                 os.waitpid(child, 0)
             ema.update(model)
         assert torch.equal(ema.ema["second"].weight, model["second"].weight)
+
+
+def map_from_file(weight, path):
+    """Makes a tensor a mapping of an old file, as loading it with safetensors does."""
+    weight.numpy().tofile(path)
+    os.utime(path, (1e9, 1e9))
+    with open(path, "r+b") as file:
+        memory = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY)
+    weight.data = torch.frombuffer(memory, dtype=weight.dtype).view_as(weight)
+
+
+@pytest.mark.parametrize("at", range(1, 7))
+@pytest.mark.parametrize("way", ["write", "mapping", "deleted"])
+def test_a_write_to_the_mapped_file_is_averaged_at_once(client, name, tmp_path, way, at):
+    model, path = make_model(rows=50_000), tmp_path / "the base.bin"
+    map_from_file(model["first"].weight, tmp_path / "other.bin")
+    map_from_file(model["second"].weight, path)
+    options = {"schedule": "constant:decay=0", "client": client, "name": name}
+    with open(path, "r+b") as file, emad.torch.ModelEMA(model, **options) as ema:
+        if way == "deleted":
+            path.unlink()
+        for _ in range(at):
+            ema.update(model)
+            ema.flush()
+        if way == "mapping":
+            with mmap.mmap(file.fileno(), 0) as memory:
+                memory[1234567] ^= 1
+        else:
+            os.pwrite(file.fileno(), b"\1\2", 1234568)
+        ema.update(model)
+        assert torch.equal(ema.ema["second"].weight, model["second"].weight)
+
+
+def test_an_update_does_not_touch_weights_that_are_mapped_from_a_file(client, name, tmp_path):
+    if not watches_pages():
+        pytest.skip("this kernel does not tell which pages were written")
+    model = make_model(rows=50_000)
+    model["first"].weight.data[6000, 0] = 12345
+    map_from_file(model["first"].weight, tmp_path / "base.bin")
+    with emad.torch.ModelEMA(model, client=client, name=name) as ema:
+        for step in range(12):
+            if step == 6:
+                assert replace_in_stages(12345, -54321) > 0
+            ema.update(model)
+            ema.flush()
+        assert replace_in_stages(12345, 0) == 0
 
 
 def test_frozen_weights_stay_exact_in_every_version_and_through_a_restart(own_daemon):

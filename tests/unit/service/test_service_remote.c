@@ -3,10 +3,13 @@
  * and when their claims and leases end.
  */
 #include <check.h>
+#include <endian.h>
 #include <errno.h>
 #include <string.h>
+#include <sys/param.h>
 
 #include "daemon/core/config/tokens.h"
+#include "proto/wire/frozen.h"
 #include "tests/run_suite.h"
 #include "tests/unit/one_service.h"
 #include "tests/unit/random_model.h"
@@ -118,6 +121,74 @@ START_TEST(a_snapshot_in_chunks_is_averaged_like_any_other)
 	send_whole(10, 1, 1);
 	send_whole(11, 2, 3);
 	ck_assert_float_eq(fake_average(&host, "net", "ema"), 2);
+}
+END_TEST
+
+/* A patch with one range, of `bytes` at `offset`. The body is `cut` bytes shorter than that needs. */
+struct patch {
+	uint64_t sequence, checksum, offset, bytes, cut;
+	bool keep;
+	float value;
+};
+
+static uint64_t patch(struct patch given)
+{
+	struct {
+		struct frozen_note note;
+		uint64_t range[2];
+		float values[FAKE_ELEMENTS];
+	} body = {.note.checksum = given.checksum, .range = {htobe64(given.offset), htobe64(given.bytes)}};
+	struct request request = chunk_of(given.sequence, 0);
+
+	for (int i = 0; i < FAKE_ELEMENTS; i++)
+		body.values[i] = given.value;
+	request.operation = OP_PATCH;
+	request_set(&request, count, PATCH_ALIGNMENT);
+	request_set(&request, keep, given.keep);
+	return fake_host_ask(&host, PEER, &request, &body,
+			     sizeof(body.note) + sizeof(body.range) + MIN(given.bytes, (uint64_t)BYTES) - given.cut);
+}
+
+START_TEST(a_patch_keeps_only_what_the_stage_has)
+{
+	struct patch part = {.sequence = 10, .checksum = 7, .offset = 8, .bytes = BYTES - 8, .keep = true, .value = 9};
+
+	join();
+	fake_host_expect(&host, patch(part), -EAGAIN);
+	fake_host_expect(&host, patch((struct patch){.sequence = 11, .checksum = 7, .bytes = BYTES, .value = 1}), 0);
+	ck_assert_str_eq(fake_host_expect(&host, push(11, 1, 0), 0)->outcome, "accepted");
+	part.sequence = 12;
+	fake_host_expect(&host, patch(part), 0);
+	fake_host_expect(&host, chunk(12, 0, 5), STATUS_EARGUMENT);
+	ck_assert_str_eq(fake_host_expect(&host, push(12, 2, 0), 0)->outcome, "accepted");
+	send_whole(13, 3, 3);
+	part.sequence = 14;
+	fake_host_expect(&host, patch(part), -EAGAIN);
+	fake_host_expect(&host, push(14, 4, 0), -EAGAIN);
+}
+END_TEST
+
+START_TEST(a_patch_that_does_not_fit_is_refused)
+{
+	const struct patch wrong[] = {
+		{.offset = 8, .bytes = BYTES},
+		{.offset = BYTES + 8},
+		{.offset = 8, .bytes = UINT64_MAX - 7},
+		{.offset = 2, .bytes = 6},
+		{.bytes = 7},
+		{.bytes = 8, .cut = 1},
+		{.bytes = 8, .cut = 12},
+		{.bytes = 8, .cut = 30},
+	};
+
+	join();
+	for (size_t i = 0; i < sizeof(wrong) / sizeof(wrong[0]); i++) {
+		struct patch one = wrong[i];
+
+		one.sequence = 10;
+		fake_host_expect(&host, patch(one), STATUS_EARGUMENT);
+	}
+	fake_host_expect(&host, push(10, 1, 0), -EAGAIN);
 }
 END_TEST
 
@@ -661,6 +732,8 @@ int main(void)
 
 	tcase_add_checked_fixture(tests, setup, host_end);
 	tcase_add_test(tests, a_snapshot_in_chunks_is_averaged_like_any_other);
+	tcase_add_test(tests, a_patch_keeps_only_what_the_stage_has);
+	tcase_add_test(tests, a_patch_that_does_not_fit_is_refused);
 	tcase_add_test(tests, a_push_waits_for_no_byte_and_says_which_is_missing);
 	tcase_add_test(tests, chunks_of_another_push_do_not_count);
 	tcase_add_test(tests, hostile_chunks_are_refused);

@@ -85,6 +85,7 @@ class Episode:
         self.trainers, self.evaluations = {}, {}
         self.ids = {}  # what the daemon calls the runs of each writer
         self.lost = {}  # by name: the current run as it was before a crash; the user's own checkpoints still have its versions
+        self.seeded_steps = {}  # by name: the latest step to which a run was restored with the reference's values
         self.readers, self.scores_by_emactl = itertools.cycle(readers.READERS), itertools.cycle([False, True])
         self.last_read = {}  # see checks.is_unread
         self.is_full = self.is_interrupted = False
@@ -248,6 +249,7 @@ class Episode:
         saved = self.random.choice(choices[-8:])
         self.require_archivable(name, saved)
         self.note(f"step {saved.step}")
+        self.seeded_steps[name] = max(saved.step, self.seeded_steps.get(name, 0))
         is_told = self.register(name, self.weights(), run.profiles, saved, rewind="restore", start_step=saved.step)
         newest = run.newest
         assert not self.names[name].restore(saved) or is_told, "the script was not told that steps were abandoned"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import re
 import time
 from collections import Counter
 from dataclasses import replace
@@ -194,9 +195,14 @@ def check_best(episode, name, reference, **options):
         assert reference.best.has("ema", weights), (
             f"{name} {options}: {read.__name__} gives {weights} as the best, not {reference.best}"
         )
-    except (emad.NoVersionError, readers.Missing):
-        if reference.best not in reference.unkept:
+    except (emad.NoVersionError, readers.Missing) as error:
+        if reference.best in reference.unkept:
+            return
+        # The reference's seeds may differ from the daemon's EMA in the last bit, so it cannot always trace them.
+        advised = re.search("that of '(.+?)', which the job may have abandoned", str(error))
+        if not advised or reference.best.step > episode.seeded_steps.get(name, -1):
             raise
+        check_version(episode, advised[1], reference.best)
 
 
 def is_unread(episode, key, listing):

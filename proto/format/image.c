@@ -276,6 +276,21 @@ uint64_t image_data_offset(const uint8_t *image)
 	return HEADER_SIZE_BYTES + json_bytes;
 }
 
+void image_header_pad(uint8_t *image, uint64_t padding_bytes, uint64_t file_bytes)
+{
+	const uint64_t bytes = file_bytes >= HEADER_SIZE_BYTES ? image_data_offset(image + padding_bytes) : 0;
+
+	if (padding_bytes == 0)
+		return;
+	/* The slot may still begin with the header of an earlier version, which must not pass for this one's. */
+	safetensors_write_size(image, 0);
+	if (bytes < HEADER_SIZE_BYTES || bytes > file_bytes)
+		return;
+	memmove(image, image + padding_bytes, bytes);
+	memset(image + bytes, ' ', padding_bytes);
+	safetensors_write_size(image, bytes + padding_bytes - HEADER_SIZE_BYTES);
+}
+
 bool image_takes_checksum(const uint8_t *image, uint64_t image_bytes)
 {
 	const uint64_t data_offset = image_bytes >= IMAGE_PAGE_BYTES ? image_data_offset(image) : 0;

@@ -86,6 +86,12 @@ uint64_t image_snapshot_interval(const char *header);
  */
 uint8_t *image_header_with_checksum(const uint8_t *image, uint64_t image_bytes, uint64_t *ret_bytes);
 
+/*
+ * Makes an image of a file whose header lacks padding_bytes of spaces, and which was read to so many bytes after the
+ * image's start. If the file has no header, the image gets none.
+ */
+void image_header_pad(uint8_t *image, uint64_t padding_bytes, uint64_t file_bytes);
+
 /* Whether the bytes begin with a whole header, as that function requires. */
 bool image_takes_checksum(const uint8_t *image, uint64_t image_bytes);
 

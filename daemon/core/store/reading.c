@@ -147,7 +147,8 @@ int reading_check_sizes(const struct reading *reading, const struct geometry *ge
 	for (uint32_t p = 0; p < geometry->profile_count; p++) {
 		const struct generation_profile *profile = &reading->manifest.profiles[p];
 
-		if (geometry->images[p]->image_bytes != profile->file_bytes)
+		if (profile->file_bytes > geometry->images[p]->image_bytes ||
+		    (geometry->images[p]->image_bytes - profile->file_bytes) % IMAGE_PAGE_BYTES != 0)
 			return reason_set(reason, STATUS_EVERSION,
 					  "the EMA '%s' of step %" PRIu64 " is stored in another format, which this "
 					  "emad cannot read: " OTHER_LAYOUT_HINT,
@@ -184,6 +185,7 @@ int reading_fill(struct service *service, const struct instant *now, struct read
 		job->read.files[p] = (struct store_file){
 			.bytes = slot + geometry->region_offsets[p],
 			.byte_count = manifest->profiles[p].file_bytes,
+			.padding_bytes = geometry->images[p]->image_bytes - manifest->profiles[p].file_bytes,
 			.checksum = manifest->profiles[p].file_checksum,
 		};
 		strcpy(job->read.files[p].profile, manifest->profiles[p].profile.name);

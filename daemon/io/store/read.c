@@ -13,6 +13,7 @@
 
 #include "daemon/core/store/job.h"
 #include "proto/format/generation.h"
+#include "proto/format/image.h"
 #include "proto/wire/layout.h"
 
 const char FILES_MANIFEST[] = "manifest.json";
@@ -84,7 +85,7 @@ int files_average_read(const struct files_place *place, int fd, const char *name
 
 	for (uint64_t done = 0; !code && done < file->byte_count; done += SUM_BYTES) {
 		const uint64_t bytes = file->byte_count - done < SUM_BYTES ? file->byte_count - done : SUM_BYTES;
-		uint8_t *target = scratch ? scratch : file->bytes + done;
+		uint8_t *target = scratch ? scratch : file->bytes + file->padding_bytes + done;
 
 		code = files_bytes_read(place, fd, name, target, bytes, reason);
 		if (!code)
@@ -92,6 +93,8 @@ int files_average_read(const struct files_place *place, int fd, const char *name
 	}
 	checksum = layout_sum_end(sum);
 	free(scratch);
+	if (!code && file->bytes)
+		image_header_pad(file->bytes, file->padding_bytes, file->byte_count);
 	if (code || checksum == file->checksum)
 		return code;
 	return reason_set(reason, STATUS_ECORRUPT,

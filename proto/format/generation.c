@@ -114,6 +114,16 @@ size_t generation_text_end(char *text, size_t text_bytes, const struct generatio
 	return (size_t)(at - text) + CHECKSUM_END_BYTES;
 }
 
+size_t generation_text_cut(const char *text, size_t text_bytes)
+{
+	static const char key[] = ",\"files\":[";
+	size_t found = 0;
+
+	for (const char *at = text; (at = memmem(at, text_bytes - (size_t)(at - text), key, strlen(key))) != NULL; at++)
+		found = (size_t)(at - text);
+	return found;
+}
+
 bool generation_text_check(const char *text, size_t text_bytes)
 {
 	char end[CHECKSUM_END_BYTES + 1];

@@ -76,6 +76,9 @@ void generation_file_name(const char *profile, char ret_name[GENERATION_FILE_NAM
  */
 size_t generation_text_end(char *text, size_t text_bytes, const struct generation_file *files, size_t file_count);
 
+/* How many bytes of a manifest come before what generation_text_end has appended. 0: it has no such end. */
+size_t generation_text_cut(const char *text, size_t text_bytes);
+
 /* What a manifest says of the generation as a whole; the tensors and the rest of it are generation_text.h's. */
 struct generation_summary {
 	char model[MODEL_NAME_BYTES_MAX + 1];

@@ -80,7 +80,7 @@ static void run_begin(struct store_plan *plan)
 	if (save->as == SAVE_ARCHIVED_RUN || save->is_beside)
 		plan_rename_archived(plan, &staging, name);
 	else
-		plan_put_in_place(plan, staging.name, save->as == SAVE_VERSION ? save->run.id : 0);
+		plan_put_in_place(plan, staging.name, save->as == SAVE_CHECKPOINT ? 0 : save->run.id);
 }
 
 /* Whether the checkpoint begins a directory of its own, rather than joining those that are in place. */

@@ -8,6 +8,7 @@
 #include <string.h>
 
 #include "daemon/core/catalog/catalog.h"
+#include "daemon/core/catalog/load_note.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/state/call_state.h"
 #include "daemon/core/store/cleanup.h"
@@ -56,6 +57,18 @@ static bool is_in_use(const struct service *service, const struct prune *prune, 
 	return false;
 }
 
+/* Whether a directory is the second copy of a version, which a crash has left while the version was being replaced. */
+static bool is_duplicate(const struct inventory *inventory, const struct stored_directory *at)
+{
+	const struct stored_directory *there;
+
+	if (!stored_is_version(at) || at->is_in_place || at->archived_s > 0)
+		return false;
+	there = inventory_in_place(inventory, at->model);
+	return there && stored_is_version(there) && there->summary.run.id == at->summary.run.id &&
+	       there->summary.published_us == at->summary.published_us;
+}
+
 /* Returns for each directory of the inventory whether it is a spare version or has snapshots that may go, or NULL. */
 static bool *spares_find(const struct service *service, const struct run_list *runs, const struct prune *prune)
 {
@@ -67,7 +80,7 @@ static bool *spares_find(const struct service *service, const struct run_list *r
 		const struct ownership *owner = &runs->owners[i];
 
 		is_spare[i] = owner->run && at->marked_bytes == 0 && is_prunable(service, prune, owner->run) &&
-			      (at->kind == STORED_SNAPSHOTS ||
+			      (at->kind == STORED_SNAPSHOTS || is_duplicate(inventory, at) ||
 			       (owner->keeper_count > 0 && !is_in_use(service, prune, runs, at)));
 	}
 	for (size_t r = 0; is_spare && r < runs->count; r++) {
@@ -84,6 +97,70 @@ static bool *spares_find(const struct service *service, const struct run_list *r
 	return is_spare;
 }
 
+/* Whether a checkpoint that stays shares its files with a version, by the version's index in the inventory. */
+static bool has_twin(const struct service *service, const struct run_list *runs, const struct prune *prune,
+		     size_t index)
+{
+	const struct inventory *inventory = catalog_inventory(service, prune->name);
+
+	for (size_t r = 0; r < runs->count; r++) {
+		const struct stored_directory *run = runs->items[r].directory;
+
+		for (size_t c = 0; c < run->checkpoint_count; c++) {
+			const struct stored_checkpoint *at = &run->checkpoints[c];
+
+			if (at->name.step == inventory->items[index]->summary.step &&
+			    inventory_twin(inventory, run, at) == index &&
+			    !(is_spare_checkpoint(run, at) && is_prunable(service, prune, &runs->items[r])))
+				return true;
+		}
+	}
+	return false;
+}
+
+/* Whether a version that stays is written again without its padding. */
+static bool is_compactable(const struct service *service, const struct run_list *runs, const struct prune *prune,
+			   size_t index)
+{
+	const struct inventory *inventory = catalog_inventory(service, prune->name);
+	const struct stored_directory *at = inventory->items[index];
+	const struct stored_run *run = runs->count > 0 ? runs->owners[index].run : NULL;
+
+	if (at->padding_bytes == 0 || at->marked_bytes > 0 || !at->is_in_place || !run)
+		return false;
+	/* A load has taken sizes and checksums from the present manifest, and a model in memory relies on them. */
+	if (load_note_is_reading(service, at->model) || service_find(service, at->model, strlen(at->model)))
+		return false;
+	/* The write would clear a duplicate away, and the deletion that expects it would fail. */
+	for (size_t i = inventory_seek(inventory, at->model, 0); i < inventory_end(inventory, at->model); i++)
+		if (is_duplicate(inventory, inventory->items[i]))
+			return false;
+	return is_prunable(service, prune, run) && !has_twin(service, runs, prune, index);
+}
+
+static void compacted(struct service *service, const struct instant *now, struct model *model, struct store_job *job)
+{
+	(void)now;
+	(void)model;
+	if (job->status != 0)
+		service_event(service, EVENT_WARNING, job->base, job->status, "%s: could not be made smaller: %s",
+			      job->name, store_job_message(job));
+}
+
+static void compact_submit(struct call *call, const struct stored_directory *version)
+{
+	struct store_job *job = store_job_create(JOB_SAVE, version->model, NULL);
+
+	if (!job)
+		return;
+	job->save.as = SAVE_COMPACT;
+	job->save.name = version->checkpoints[0].name;
+	job->save.run = version->summary.run;
+	job->save.is_first = true;
+	job->done = compacted;
+	store_submit(call->service, call->now, job);
+}
+
 int prune_measure(const struct service *service, const struct run_list *runs, struct prune *prune)
 {
 	const struct inventory *inventory = catalog_inventory(service, prune->name);
@@ -96,6 +173,7 @@ int prune_measure(const struct service *service, const struct run_list *runs, st
 		const struct stored_directory *at = inventory->items[i];
 
 		*(at->kind == STORED_SNAPSHOTS ? &prune->snapshot_bytes : &prune->bytes) += is_spare[i] ? at->bytes : 0;
+		prune->bytes += !is_spare[i] && is_compactable(service, runs, prune, i) ? at->padding_bytes : 0;
 	}
 	for (size_t r = 0; r < runs->count; r++) {
 		const struct stored_directory *run = runs->items[r].directory;
@@ -135,16 +213,19 @@ int prune_submit(struct call *call, const struct run_list *runs, const struct pr
 			job = NULL;
 		}
 	}
-	free(is_spare);
-	if (!job)
-		return -ENOMEM;
-	for (size_t r = 0; r < runs->count; r++) {
+	for (size_t r = 0; job && r < runs->count; r++) {
 		const struct stored_directory *run = runs->items[r].directory;
 
 		for (size_t c = 0; c < run->checkpoint_count && is_prunable(call->service, prune, &runs->items[r]); c++)
 			if (is_spare_checkpoint(run, &run->checkpoints[c]))
 				cleanup_checkpoint(call->service, call->now, run, &run->checkpoints[c].name);
 	}
+	for (size_t i = 0; job && i < inventory->count; i++)
+		if (!is_spare[i] && is_compactable(call->service, runs, prune, i))
+			compact_submit(call, inventory->items[i]);
+	free(is_spare);
+	if (!job)
+		return -ENOMEM;
 	job->deletion.pruned_bytes = prune_bytes(prune);
 	return store_submit_for(call, job);
 }

@@ -1,6 +1,7 @@
 /*
  * What `prune` deletes of the runs of a name that are not training: all but their last version, their best versions and
- * marked checkpoints. No manifest changes, so a crash between two deletions loses nothing else. Loop thread only.
+ * marked checkpoints. No run's manifest changes, so a crash between two deletions loses nothing else. Small versions
+ * that stay lose their padding (daemon/io/store/compact.h). Loop thread only.
  */
 #pragma once
 

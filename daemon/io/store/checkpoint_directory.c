@@ -208,17 +208,14 @@ static char *identified_text(char *text, size_t *bytes, uint64_t id)
 {
 	struct generation_file files[PROFILE_COUNT_MAX];
 	struct generation_summary summary;
-	const char *end = NULL;
+	const size_t end = generation_text_cut(text, *bytes);
 	char *identified;
 
-	text[*bytes] = '\0';
-	for (const char *at = text; (at = strstr(at, ",\"files\":[")) != NULL; at++)
-		end = at;
 	if (!end || generation_parse(text, *bytes, &summary, NULL, NULL) != 0 || !(identified = malloc(*bytes + 64 + GENERATION_END_BYTES_MAX)))
 		return NULL;
 	for (uint32_t i = 0; i < summary.file_count; i++)
 		files[i] = (struct generation_file){ summary.files[i].profile, summary.files[i].bytes, summary.files[i].checksum };
-	*bytes = (size_t)sprintf(identified, "%.*s,\"average_id\":%" PRIu64, (int)(end - text), text, id);
+	*bytes = (size_t)sprintf(identified, "%.*s,\"average_id\":%" PRIu64, (int)end, text, id);
 	*bytes = generation_text_end(identified, *bytes, files, summary.file_count);
 	return identified;
 }

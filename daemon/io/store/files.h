@@ -11,7 +11,7 @@
  *                    |
  *                execute.c      takes the steps of a plan (daemon/core/store/plan.h)
  *                inspect.c      what is in a directory, for plans and for the catalog
- *                checkpoint_write.c, delete.c         one checkpoint
+ *                checkpoint_write.c, compact.c, delete.c        one checkpoint
  *                checkpoint_directory.c, snapshot_directory.c   one directory of checkpoints, and one of snapshot= files
  *                read.c, write.c (pace.c)             one file
  *                workspace.c, directory.c             open, create and list directories: the only way in

@@ -9,6 +9,7 @@
 
 #include "daemon/core/common/retention.h"
 #include "daemon/core/model/generation_text.h"
+#include "daemon/io/store/compact.h"
 #include "daemon/io/store/read.h"
 #include "daemon/io/store/snapshot_directory.h"
 #include "proto/util/array.h"
@@ -187,6 +188,8 @@ static int checkpoints_inspect(const struct workspace *workspace, enum audience 
 				    directory, reason);
 		if (audience == FOR_PLAN)
 			checkpoints_note(place, measure.fd, code != 0, directory);
+		else if (stored_is_version(directory))
+			directory->padding_bytes = files_compact_measure(place, measure.fd, directory);
 	}
 	place->calls->close(measure.fd);
 	free(names.items);

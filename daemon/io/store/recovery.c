@@ -17,6 +17,7 @@
 #include "daemon/io/store/execute.h"
 #include "daemon/io/store/read.h"
 #include "daemon/io/store/write.h"
+#include "proto/format/image.h"
 
 /* ---- aside ------------------------------------------------------------------------------------------------------- */
 
@@ -227,6 +228,20 @@ static void names_settle(const struct files_place *place, int model, int directo
 		                   job->directory);
 }
 
+/* Whether another daemon has made the files smaller (compact.h) since the manifest was read, which is no damage. */
+static bool is_compacted(const struct files_place *place, int model, const struct job_read *read)
+{
+	struct generation_summary summary;
+	struct reason ignored;
+
+	if (files_summary_read(place, model, &read->name, &summary, &ignored) != 0)
+		return false;
+	for (uint32_t i = 0; summary.file_count == read->file_count && i < read->file_count; i++)
+		if (summary.files[i].bytes + IMAGE_PAGE_BYTES <= read->files[i].byte_count)
+			return true;
+	return false;
+}
+
 int files_checkpoint_read(const struct files_place *place, struct store_job *job)
 {
 	const struct job_read *read = &job->read;
@@ -244,6 +259,8 @@ int files_checkpoint_read(const struct files_place *place, struct store_job *job
 			names_settle(place, model.fd, directory, job);
 		place->calls->close(directory);
 	}
+	if (code == STATUS_ECORRUPT && is_compacted(place, model.fd, read))
+		code = reason_set(&job->reason, -EAGAIN, "it was pruned while it was being read: try again");
 	code = read_conclude(place, model.fd, &read->name, read->run_id, code, job);
 	files_directory_close(place, &model);
 	if (!code && read->arranges)

@@ -138,6 +138,61 @@ def test_prune_leaves_the_results_and_says_what_it_frees(sweep: Sweep, place: st
     sweep.out("verify", sweep.state)
 
 
+def contents(path: Path) -> tuple[dict[str, str], dict[str, bytes]]:
+    with safe_open(path, "np") as file:
+        return file.metadata(), {name: file.get_tensor(name).tobytes() for name in file.keys()}  # noqa: SIM118
+
+
+def padded(sweep: Sweep, pattern: str) -> set[str]:
+    """The directories with a file whose header ends with more than two pages of spaces."""
+    paths = sweep.state.glob(f"checkpoints/{pattern}/*/*.safetensors")
+    return {path.parent.parent.name for path in paths if b" " * 8193 in path.read_bytes()}
+
+
+def test_prune_takes_the_padding_out_of_best_versions_and_changes_nothing_else(sweep: Sweep) -> None:
+    sweep.train("s/d", [4, 1, 9, 5, 5, 5], 400, profiles=POSTHOC, attributes={"long": "x" * 9000})
+    sweep.train("s/e", [3, 2, 2, 2, 2, 1])
+    files = "checkpoints/*/*/*.safetensors"
+    before = {path: contents(path) for path in sweep.state.glob(files)}
+    stored = sweep.stored_bytes()
+    freed = sum(row["freed_disk_bytes"] for row in sweep.rows("prune", "s/*"))
+    assert freed == stored - sweep.stored_bytes()
+    assert {path: contents(path) for path in sweep.state.glob(files)}.items() <= before.items()
+    # This one shares its file with the last checkpoint, so a smaller copy would only add to it.
+    assert padded(sweep, "*@*") == {"s%e@6"}
+    assert {row["freed_disk_bytes"] for row in sweep.rows("prune", "s/*", "--dry-run")} == {0}
+    sweep.out("copy", "s/d", "--as", "n" * 200)
+    assert results(sweep.client, "n" * 200) == [406, 402, 402, 403]
+    sweep.out("verify", sweep.state)
+
+
+def test_a_pruned_best_version_can_be_continued(sweep: Sweep) -> None:
+    sweep.out("prune", "s/a")
+    assert not padded(sweep, "s%a@3")
+    with sweep.client.trainer("s/a@3", filled(0), profiles=RAW, resume="must", attributes={"lr": 1}):
+        sweep.client.checkpoint("s/a@3")
+    sweep.restart()
+    sweep.out("verify", sweep.state)
+    with sweep.client.trainer("s/a@3", filled(0), profiles=RAW, resume="must"), sweep.client.view("s/a@3") as view:
+        assert np.array_equal(view["w"], filled(103)["w"])
+
+
+def test_prune_rewrites_neither_a_large_version_nor_a_damaged_one(sweep: Sweep) -> None:
+    weights = {"w": np.zeros(2 << 20, np.float32)}
+    with sweep.client.trainer("s/large", weights, profiles=RAW) as trainer:
+        trainer.push(1, weights, wait=True)
+        with sweep.client.view("s/large") as view:
+            view.score(loss=1)
+        for step in (2, 3, 4, 5):
+            trainer.push(step, weights, wait=True)
+            sweep.client.checkpoint("s/large")
+    (path,) = sweep.state.glob("checkpoints/s%a@3/*/ema.safetensors")
+    path.write_bytes(path.read_bytes()[:-4] + bytes(4))
+    sweep.out("prune", "s/*")
+    assert padded(sweep, "s%large@1") and padded(sweep, "s%a@3")
+    assert sweep.run("verify", sweep.state).returncode == 65
+
+
 def test_prune_leaves_a_run_that_is_training_alone(sweep: Sweep) -> None:
     with sweep.client.trainer("s/a", filled(0), profiles=RAW) as trainer:
         before = sweep.files()
@@ -148,16 +203,28 @@ def test_prune_leaves_a_run_that_is_training_alone(sweep: Sweep) -> None:
 
 @pytest.mark.long
 @pytest.mark.skipif(not strace_works(), reason="strace cannot trace here")
-@pytest.mark.parametrize("count", [3, 5, 8, 11])
-def test_a_kill_during_a_prune_loses_no_result(sweep: Sweep, count: int) -> None:
+@pytest.mark.parametrize(
+    "faults",
+    [
+        *([f"unlinkat:signal=SIGKILL:when={count}"] for count in (3, 5, 8, 11)),
+        # NFS cannot exchange two names.
+        *(["renameat2:error=EINVAL", f"renameat:signal=SIGKILL:when={count}"] for count in (2, 4, 5, 6, 7)),
+    ],
+    ids=",".join,
+)
+def test_a_kill_during_a_prune_loses_no_result(sweep: Sweep, faults: list[str]) -> None:
     assert sweep.daemon.stop() == 0
-    sweep.daemon.start(under=["strace", "-f", "-o/dev/null", "-e", f"inject=unlinkat:signal=SIGKILL:when={count}"])
+    sweep.daemon.start(under=["strace", "-f", "-o/dev/null", *(f"--inject={fault}" for fault in faults)])
     assert sweep.run("prune", "s/a", "--timeout", "1").returncode != 0
     sweep.daemon.kill()
     sweep.daemon.start()
     assert results(sweep.client, "s/a") == [106, 103, 103, 101]
-    sweep.out("prune", "s/a")
-    assert results(sweep.client, "s/a") == [106, 103, 103, 101]
+    for _ in range(2):
+        sweep.out("prune", "s/a")
+        assert results(sweep.client, "s/a") == [106, 103, 103, 101]
+    whole = sweep.state.glob("checkpoints/s%a@*/*[0-9]/ema.safetensors")
+    assert sorted(path.parent.parent.name for path in whole) == ["s%a@1", "s%a@3"]
+    assert not padded(sweep, "s%a@?")
 
 
 @pytest.mark.parametrize("name", ["s/a", "précis/" + "n" * 150])

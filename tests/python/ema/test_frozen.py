@@ -7,6 +7,7 @@ import os
 import resource
 
 import emad.torch
+import numpy
 import pytest
 import torch
 from conftest import chance
@@ -248,6 +249,19 @@ def test_a_write_to_the_mapped_file_is_averaged_at_once(client, name, tmp_path, 
         else:
             os.pwrite(file.fileno(), b"\1\2", 1234568)
         ema.update(model)
+        assert torch.equal(ema.ema["second"].weight, model["second"].weight)
+
+
+def test_a_write_to_a_shared_mapping_is_averaged_although_the_file_keeps_its_time(client, name, tmp_path):
+    model, path = make_model(rows=50_000), tmp_path / "base.bin"
+    ours, theirs = (numpy.memmap(path, "f4", mode, shape=(50_000, 64)) for mode in ("w+", "r+"))
+    model["second"].weight.data = torch.from_numpy(ours)
+    with emad.torch.ModelEMA(model, schedule="constant:decay=0", client=client, name=name) as ema:
+        for step in range(7):
+            theirs[4321, 0] = step == 6
+            os.utime(path, (1e9, 1e9))
+            ema.update(model)
+            ema.flush()
         assert torch.equal(ema.ema["second"].weight, model["second"].weight)
 
 

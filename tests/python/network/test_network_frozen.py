@@ -4,7 +4,6 @@ import contextlib
 
 import emad
 import pytest
-from conftest import chance
 from ports import free_port
 from proxy import Proxy
 from test_network import CHUNK, running
@@ -89,7 +88,7 @@ def test_the_base_does_not_travel(daemon, proxy, left_out):
 @pytest.mark.parametrize("wire", [None, "bf16"])
 @pytest.mark.parametrize("adapter_size", [1001, CHUNK // 5 + 1])
 def test_the_ema_is_right_whatever_happens_to_the_base(daemon, wire, adapter_size):
-    draw, model = chance(), make_model(adapter_size)
+    model = make_model(adapter_size)
     for parameter in model.parameters():
         parameter.data.copy_(parameter.bfloat16())  # The wire then rounds nothing.
 
@@ -100,11 +99,10 @@ def test_the_ema_is_right_whatever_happens_to_the_base(daemon, wire, adapter_siz
     events = [
         lambda: model["0_base"].data[77777].fill_(3),
         lambda: model["1_base"].requires_grad_(),
-        lambda: model["1_base"].requires_grad_(False),
+        lambda: model["1_base"].requires_grad_(False).data.fill_(2),
         lambda: model.load_state_dict({"2_base": torch.ones_like(model["2_base"])}, strict=False),
         restart,
     ]
-    draw.shuffle(events)
     with twins(daemon, f"tcp://127.0.0.1:{daemon.port}", model, wire, schedule=AVERAGE) as (client, step):
         for event in events:
             step(4)

@@ -391,16 +391,26 @@ def check_sharded_fabric(path, is_distributed):
     def shard(model, mesh):
         return torch.distributed.fsdp.fully_shard(model, mesh=mesh["data_parallel"])
 
-    def start():
+    def start(loaded=None, **options):
         model = fabric.setup(layers())
         optimizer = fabric.setup_optimizers(torch.optim.Adam(model.parameters(), 0.1))
-        ema = emad.torch.ModelEMA(model, 0.9, tau=2, profiles={"raw": "raw"}, optimizer=optimizer, name=path.name)
-        return model, optimizer, ema
+        if loaded:
+            fabric.load(loaded, {"model": model, "optimizer": optimizer})
+        options = {"optimizer": optimizer, "name": path.name, **options}
+        return model, optimizer, emad.torch.ModelEMA(model, 0.9, tau=2, profiles={"raw": "raw"}, **options)
+
+    def train(steps):
+        for _ in range(steps):
+            optimizer.zero_grad()
+            fabric.backward(model(torch.ones(3)).square().mean())
+            optimizer.step()
+
+    def evaluate():
+        with ema.average_parameters(model), torch.no_grad():
+            model(torch.ones(3))
 
     def step():
-        optimizer.zero_grad()
-        fabric.backward(model(torch.ones(3)).square().mean())
-        optimizer.step()
+        train(1)
         ema.update(model)
         with ema.average_parameters(model):
             return [one.to_local().clone() for one in model.parameters()]
@@ -409,6 +419,8 @@ def check_sharded_fabric(path, is_distributed):
     fabric = lightning.Fabric(accelerator="cpu", devices=2, strategy=strategy)
     fabric.launch()
     model, optimizer, ema = start()
+    evaluate()
+    evaluate()  # Neither a swap nor a forward pass counts as a load.
     step()
     fabric.save(path, {"model": model, "optimizer": optimizer, "ema": ema})
     expected = step()
@@ -416,6 +428,24 @@ def check_sharded_fabric(path, is_distributed):
     model, optimizer, ema = start()
     ema.load_state_dict(fabric.load(path, {"model": model, "optimizer": optimizer})["ema"])
     assert_equal(step(), expected)
+    for options in ({}, {"optimizer": None, "name": None}):
+        for use in (step, lambda: train(11), evaluate):
+            ema.close()
+            model, optimizer, ema = start(**options)
+            fabric.load(path, {"model": model, "optimizer": optimizer, "ema": ema})
+            if is_distributed:  # Fabric has only replaced the dict's entry.
+                with pytest.raises(emad.ArgumentError, match="no state into this EMA") as refusal:
+                    use()
+                advice = str(refusal.value).split("`")[1]
+                exec(advice, {"ema": ema, "fabric": fabric, "path": path, "model": model, "optimizer": optimizer})  # noqa: S102
+            assert_equal(step(), expected)
+    fabric.save(plain := f"{path}-plain", {"model": model, "optimizer": optimizer})
+    ema.close()
+    model, optimizer, ema = start(plain, name=f"{path.name}-late")
+    with warnings.catch_warnings():  # The checkpoint has no EMA, so the other advice starts a new one.
+        warnings.simplefilter("ignore", emad.ResumeWarning)
+        step()
+    assert ema.updates == 1
     ema.close()
     with emad.torch.ModelEMA(model.module, name=f"{path.name}-inner") as ema:  # its state has this rank's shards
         ema.update(model.module)

@@ -146,7 +146,7 @@ def test_a_daemon_that_loses_its_memory_during_a_push_gets_the_base_again(daemon
     model = make_model(adapter_size=CHUNK // 5)
     with twins(daemon, proxy.url, model, schedule=AVERAGE) as (client, step):
         step(4)
-        proxy._cut_after, proxy._on_cut = proxy.passed + CHUNK, restart
+        proxy.cut_in(CHUNK, restart)
         step(3)
         assert proxy.cuts == 1
         assert_same(client)

@@ -22,6 +22,7 @@ class Proxy:
         self.cuts = 0
         self._cut_after = cut_after
         self._on_cut = on_cut
+        self._before_cut = None
         self._pause_s = pause_s
         self._lock = threading.Lock()
         self._pairs = set()
@@ -77,6 +78,8 @@ class Proxy:
                             self.returned += len(data)
                     other[source].sendall(data)
                     time.sleep(self._pause_s)
+                    if cuts and self._before_cut:
+                        self._before_cut()
                     if cuts:
                         self.cut()
                         return None
@@ -90,8 +93,9 @@ class Proxy:
                 end.shutdown(socket.SHUT_RDWR)
             end.close()
 
-    def cut_in(self, count):
-        """Cuts once, after so many more bytes from clients."""
+    def cut_in(self, count, before=None):
+        """Cuts once, after so many more bytes from clients. The connection stands still while `before` is called."""
+        self._before_cut = before
         with self._lock:
             self._cut_after = self.passed + count
 

@@ -6,7 +6,6 @@
 #include "proto/tensor/weights_sum.h"
 #include "proto/wire/message.h"
 
-#include <endian.h>
 #include <errno.h>
 #include <stdlib.h>
 #include <string.h>
@@ -73,9 +72,10 @@ uint8_t *patches_body(const struct patches *patches, const struct manifest *mani
 		room -= taken;
 		if (taken > 0) {
 			const uint64_t bytes = MIN(taken, manifest->stage_bytes - begin);
-			const uint64_t pair[2] = {htobe64(begin), htobe64(bytes)};
 
-			next = mempcpy(next, pair, sizeof(pair));
+			range_number_write(next, begin);
+			range_number_write(next + FETCH_RANGE_BYTES / 2, bytes);
+			next += FETCH_RANGE_BYTES;
 			runs_narrow(&manifest->runs, wire, begin, bytes, stage + begin, next);
 			next += runs_wire_bytes(&manifest->runs, wire, begin, bytes);
 		}

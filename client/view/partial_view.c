@@ -176,19 +176,13 @@ void partial_view_spread(const struct partial_view *partial, const struct partia
 		body = span_spread(partial, &partial->spans[part->first + i], body, file);
 }
 
-static void number_write(uint8_t *bytes, uint64_t number)
-{
-	for (int i = 7; i >= 0; i--, number >>= 8)
-		bytes[i] = (uint8_t)number;
-}
-
 size_t partial_view_ranges(const struct partial_view *partial, const struct partial_view_part *part, uint8_t *ranges)
 {
 	for (uint64_t i = 0; i < part->count; i++) {
 		const struct partial_view_span *span = &partial->spans[part->first + i];
 
-		number_write(ranges + i * FETCH_RANGE_BYTES, span->offset);
-		number_write(ranges + i * FETCH_RANGE_BYTES + FETCH_RANGE_BYTES / 2, span->bytes);
+		range_number_write(ranges + i * FETCH_RANGE_BYTES, span->offset);
+		range_number_write(ranges + i * FETCH_RANGE_BYTES + FETCH_RANGE_BYTES / 2, span->bytes);
 	}
 	return part->count * FETCH_RANGE_BYTES;
 }

@@ -291,22 +291,13 @@ struct fetch {
 	uint64_t wire_bytes; /* of all ranges */
 };
 
-static uint64_t number_read(const uint8_t *bytes)
-{
-	uint64_t number = 0;
-
-	for (int i = 0; i < 8; i++)
-		number = number << 8 | bytes[i];
-	return number;
-}
-
 static void range_get(const struct call *call, const struct fetch *fetch, uint64_t index, uint64_t *ret_offset,
                       uint64_t *ret_count)
 {
 	const uint8_t *pair = fetch->ranges ? fetch->ranges + index * FETCH_RANGE_BYTES : NULL;
 
-	*ret_offset = pair ? number_read(pair) : call->request->offset;
-	*ret_count = pair ? number_read(pair + FETCH_RANGE_BYTES / 2) : call->request->count;
+	*ret_offset = pair ? range_number_read(pair) : call->request->offset;
+	*ret_count = pair ? range_number_read(pair + FETCH_RANGE_BYTES / 2) : call->request->count;
 }
 
 /* Checks a range. If it travels in another dtype, it must consist of whole elements. */

@@ -437,7 +437,8 @@ def check_sharded_fabric(path, is_distributed):
                 with pytest.raises(emad.ArgumentError, match="no state into this EMA") as refusal:
                     use()
                 advice = str(refusal.value).split("`")[1]
-                exec(advice, {"ema": ema, "fabric": fabric, "path": path, "model": model, "optimizer": optimizer})  # noqa: S102
+                names = {"ema": ema, "fabric": fabric, "path": path, "model": model, "optimizer": optimizer}
+                exec(advice, names)  # noqa: S102
             assert_equal(step(), expected)
     fabric.save(plain := f"{path}-plain", {"model": model, "optimizer": optimizer})
     ema.close()

@@ -1,4 +1,4 @@
-"""A daemon on another host is not sent frozen or dropped weights, and its EMA is that of a local daemon all the same."""
+"""A daemon on another host is not sent frozen or dropped weights, and its EMA is still that of a local daemon."""
 
 import contextlib
 

@@ -1,5 +1,6 @@
 """A frozen base stays on the device, and the EMA is that of the original class."""
 
+import contextlib
 import signal
 
 import pytest
@@ -10,8 +11,11 @@ import devices
 import emad.torch
 from conftest import chance
 from devices import DEVICE
+from ports import free_port
+from proxy import Proxy
 from test_device_traffic import Copies
 from test_frozen import AVERAGE, CHANGES, make_model, train
+from test_network import running
 from torch.optim import swa_utils
 
 client, device = devices.client, devices.device
@@ -78,6 +82,27 @@ def test_a_swap_may_borrow_the_stage_that_has_the_frozen_weights(device, client)
             pass
         assert pair.step(3) == 0
         pair.check()
+
+
+@pytest.mark.parametrize("non_blocking", [False, True])
+def test_frozen_weights_do_not_travel_to_another_host_unless_they_change(device, tmp_path, non_blocking):
+    port = free_port()
+    with (
+        running(tmp_path / "run", f"[network]\nlisten=tcp://127.0.0.1:{port}\nanonymous=push\n"),
+        contextlib.closing(Proxy(port)) as proxy,
+        emad.Client(proxy.url, None) as client,
+        (pair := Pair(client, non_blocking)).ours,
+    ):
+        for _ in range(2):
+            pair.step(8)
+            sent = proxy.passed
+            assert pair.step(3) == 0
+            assert proxy.passed - sent < 2**20
+            with pair.ours.average_parameters(pair.model):
+                pass
+            pair.step(2)
+            pair.step(1, CHANGES["loaded"])
+            pair.check()
 
 
 def test_weights_that_are_written_in_every_step_are_not_taken_for_frozen(device, client):

@@ -37,6 +37,24 @@ static uint64_t padding_measure(const struct files_place *place, int directory, 
 	return is_blank && done < header_bytes && header_bytes <= file_bytes ? header_bytes - done : 0;
 }
 
+static int entry_count(void *context, const char *name)
+{
+	(void)name;
+	++*(uint64_t *)context;
+	return 0;
+}
+
+/* Whether a version has nothing but its checkpoint's manifest and files. A copy would lack a mark or a user's file. */
+static bool is_bare(const struct files_place *place, int version, int checkpoint, uint32_t file_count)
+{
+	struct reason ignored;
+	uint64_t count = 0;
+
+	return files_directory_list(place, version, "", entry_count, &count, &ignored) == 0 &&
+	       files_directory_list(place, checkpoint, "", entry_count, &count, &ignored) == 0 &&
+	       count == UINT64_C(2) + file_count;
+}
+
 uint64_t files_compact_measure(const struct files_place *place, int fd, const struct stored_directory *version)
 {
 	char checkpoint[GENERATION_NAME_BYTES], name[GENERATION_FILE_NAME_BYTES];
@@ -53,6 +71,8 @@ uint64_t files_compact_measure(const struct files_place *place, int fd, const st
 		generation_file_name(version->summary.profiles[p], name);
 		bytes += padding_measure(place, inner, name);
 	}
+	if (!is_bare(place, fd, inner, version->summary.profile_count))
+		bytes = 0;
 	place->calls->close(inner);
 	return bytes;
 }
@@ -118,10 +138,14 @@ int files_compact_read(const struct files_place *place, struct store_job *job)
 	generation_name_write(&save->name, name);
 	if (!code)
 		code = files_directory_open_in(place, version.fd, name, false, &inner, &job->reason);
-	files_directory_close(place, &version);
-	if (code)
+	if (code) {
+		files_directory_close(place, &version);
 		return code;
+	}
 	code = manifest_read(place, inner, save, &summary, &job->reason);
+	if (!code && !is_bare(place, version.fd, inner, summary.file_count))
+		code = reason_set(&job->reason, -ENOTEMPTY, "it has a mark, or files that are not emad's");
+	files_directory_close(place, &version);
 	for (uint32_t i = 0; !code && i < summary.file_count; i++) {
 		struct store_file *file = &save->files[save->file_count++];
 

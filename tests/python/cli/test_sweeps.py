@@ -166,6 +166,20 @@ def test_prune_takes_the_padding_out_of_best_versions_and_changes_nothing_else(s
     sweep.out("verify", sweep.state)
 
 
+@pytest.mark.parametrize("is_known", [False, True])
+@pytest.mark.parametrize("name", ["keep", "notes.txt", "../notes.txt"])
+def test_prune_leaves_a_best_version_with_a_mark_or_a_users_file_in_place(
+    sweep: Sweep, name: str, is_known: bool
+) -> None:
+    (checkpoint,) = sweep.state.glob("checkpoints/s%a@3/0*")
+    (checkpoint / name).touch()
+    if is_known:
+        sweep.restart()
+    sweep.out("prune", "s/a")
+    assert (checkpoint / name).exists()
+    assert padded(sweep, "s%a@3*") == {"s%a@3"}
+
+
 def test_a_pruned_best_version_can_be_continued(sweep: Sweep) -> None:
     sweep.out("prune", "s/a")
     assert not padded(sweep, "s%a@3")

@@ -1,5 +1,7 @@
 """Ctrl-C at every line that runs only for a model on an accelerator, as ema/test_interrupts.py does for the other lines."""
 
+import weakref
+
 import pytest
 from conftest import SWEEPS_WHOLE, sampled
 
@@ -53,5 +55,7 @@ def test_a_call_may_be_interrupted_at_any_line_of_a_device(client, name, tmp_pat
 
 @pytest.mark.long
 @pytest.mark.parametrize("buffer", ["auto", 64])
-def test_a_swap_in_another_thread_may_come_at_any_line_of_a_device(client, name, buffer):
+def test_a_swap_in_another_thread_may_come_at_any_line_of_a_device(client, name, monkeypatch, buffer):
+    # A tracer, unlike a signal, can raise between a `with` block and its lock's release. The sweep leaves such locks.
+    monkeypatch.setattr("emad._push.fences._copiers", weakref.WeakValueDictionary())
     check_fence_at_each_line(client, name, place=DEVICE, device_buffer=buffer)

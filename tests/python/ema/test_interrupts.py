@@ -16,6 +16,7 @@ import itertools
 import operator
 import os
 import random
+import subprocess
 import sys
 import tempfile
 import warnings
@@ -446,6 +447,18 @@ def test_a_push_that_is_repeated_after_ctrl_c_has_the_new_values(client, name, l
             push(place)
 
 
+def in_new_process(test):
+    """An audit hook in Python, such as filelock's, would get a pending signal before ctypes calls the function."""
+
+    @functools.wraps(test)
+    def run():
+        program = f"import sys; sys.path = {sys.path!r}; import {__name__} as it; it.{test.__name__}.__wrapped__()"
+        subprocess.run([sys.executable, "-c", program], check=True)
+
+    return run
+
+
+@in_new_process
 def test_ctrl_c_during_a_wait_outlives_the_library_s_callback():
     """The signal is pending when the library calls Python, as after a wait in C."""
     writes = Writes()
@@ -455,6 +468,7 @@ def test_ctrl_c_during_a_wait_outlives_the_library_s_callback():
         writes.raise_interrupt()
 
 
+@in_new_process
 def test_ctrl_c_while_the_library_writes_a_file_stops_that():
     raised = []
     report = functools.partial(progress_callback(None, raised), None, 0, 1)

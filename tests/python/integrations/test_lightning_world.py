@@ -1,6 +1,7 @@
 """Lightning beyond fit(): the ways in which it reads checkpoints, the module's own hooks, LightningCLI and Fabric."""
 
 import copy
+import functools
 import os
 import sys
 import warnings
@@ -413,7 +414,10 @@ def check_sharded_fabric(path, is_distributed):
         train(1)
         ema.update(model)
         with ema.average_parameters(model):
-            return [one.to_local().clone() for one in model.parameters()]
+            return shards(model.parameters())
+
+    def shards(tensors):
+        return [one.to_local().clone() for one in tensors]
 
     strategy = lightning.fabric.strategies.ModelParallelStrategy(shard, 2, 1, is_distributed)
     fabric = lightning.Fabric(accelerator="cpu", devices=2, strategy=strategy)
@@ -448,9 +452,43 @@ def check_sharded_fabric(path, is_distributed):
         step()
     assert ema.updates == 1
     ema.close()
+    for key in ("ModelEMA", "ExponentialMovingAverage", "EMAModel"):  # Fabric saves no second sharded module.
+        kind, state = KINDS[key], {"model": model, "optimizer": optimizer}
+        with kind.make(model.module) as ema:  # It does not see Fabric's wrapper.
+            for _ in range(3):
+                train(1)
+                kind.update(ema, model.module)
+            if key != "ModelEMA":
+                ema.store(model.parameters())  # ExponentialMovingAverage saves that copy too.
+            fabric.save(own := f"{path}-{key}", {**state, "ema": ema})
+            raw, saved = shards(model.parameters()), shards(kind.shown(ema))
+            train(1)
+            kind.update(ema, model.module)
+            expected = shards(kind.shown(ema))
+        with kind.make(model.module) as ema:
+            ema.load_state_dict(fabric.load(own, state)["ema"])
+            if key != "ModelEMA":
+                if key == "EMAModel":
+                    ema.store(model.parameters())
+                ema.copy_to(model.parameters())
+                assert_equal(shards(model.parameters()), saved)
+                ema.restore(model.parameters())
+            assert_equal(shards(model.parameters()), raw)
+            train(1)
+            kind.update(ema, model.module)
+            assert_equal(shards(kind.shown(ema)), expected)
+    for key, steps in (("EMAModel", 0), ("EMAModel", 1), ("ExponentialMovingAverage", 1)):
+        # The daemon has neither a dropped tensor, nor any of an EMAModel before its first step.
+        make = functools.partial(KINDS[key].make, model.module, schedule="constant:decay=0;drop=param.0")
+        with make() as ema:
+            for _ in range(steps):
+                KINDS[key].update(ema, model.module)
+            fabric.save(own := f"{path}-{key}-{steps}", {"model": model, "ema": ema})
+        expected = [one.full_tensor().detach() for one in model.parameters()]
+        assert_equal(fabric.load(own, {"model": model})["ema"]["shadow_params"], expected)
     with emad.torch.ModelEMA(model.module, name=f"{path.name}-inner") as ema:  # its state has this rank's shards
         ema.update(model.module)
-        fabric.save(path, {"model": model, "ema": ema})
+        fabric.save(path, {"model": model, "ema": ema.state_dict()})
         state = fabric.load(path, {"model": model}, weights_only=False)["ema"]
         with pytest.raises(emad.ManifestError, match="only a part"):
             ema.load_state_dict(state)

@@ -22,6 +22,7 @@ from .._models.modules import (
     Places,
     canonical_name,
     check_overlap,
+    is_fabric_saving,
     is_fixed,
     is_unreadable,
     unwrap,
@@ -258,6 +259,23 @@ def whole_of(tensor: Any) -> torch.Tensor:
     whole = torch.empty(shape, dtype=own.dtype, device="cpu")
     put_together(whole, [(box, to_cpu(values)) for box, values in parts])
     return whole
+
+
+def whole_for_fabric(values: list[torch.Tensor]) -> list[torch.Tensor]:
+    """Gathers the DTensors inside Fabric.save(), which would keep only rank 0's shards."""
+    if not (any(map(is_dtensor, values)) and is_fabric_saving()):
+        return values
+    return [whole_of(value) if is_dtensor(value) else value for value in values]
+
+
+def sharded_like(value: torch.Tensor, like: torch.Tensor) -> torch.Tensor:
+    """The reverse of whole_of(), if `like` is a DTensor and `value` is not. This is no collective."""
+    if is_dtensor(value) or not is_dtensor(like) or value.shape != like.shape:
+        return value
+    made = to_cpu(like.detach(), copy=True)
+    for box in boxes_of(made):
+        box.in_own(local_of(made)).copy_(box.in_whole(value))
+    return made
 
 
 def unsharded(state: Mapping[str, Any], is_kept: bool) -> Any:

@@ -90,6 +90,29 @@ def test_a_kept_and_converted_module_is_noticed_too(pair):
         pair.train(1)
 
 
+def test_a_kept_module_that_is_behind_does_not_run_without_its_layer(pair):
+    module = pair.module
+    pair.train(2)
+    head, module.head = module.head, nn.Identity()
+    with pytest.warns(emad.DaemonWarning), pytest.raises(emad.ManifestError, match="was removed"):
+        module(torch.ones(2, 2))
+    module.head = head
+    pair.compare()
+    pair.train(1)
+    pair.compare()
+
+
+def test_a_load_does_not_bring_it_back_either(name, client):
+    pair = Pair("ModelEMA", name, client)
+    pair.train(2)
+    state = copy.deepcopy(pair.ours.state_dict())
+    pair.train(1)
+    pair.module.head = nn.Identity()
+    pair.ours.load_state_dict(state)
+    with pytest.raises(emad.ManifestError, match="was removed"):
+        pair.module(torch.ones(2, 2))
+
+
 def test_a_layer_may_be_off_between_updates_or_in_a_copy(pair):
     pair.train(2)
     head, pair.module.head = pair.module.head, nn.Identity()

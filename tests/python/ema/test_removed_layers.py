@@ -84,10 +84,13 @@ def test_a_kept_and_converted_module_is_noticed_too(pair):
     module = pair.module
     pair.train(2)
     module.half()
-    module.head = nn.Identity()
+    head, module.head = module.head, nn.Identity()
     module.float()
     with pytest.raises(emad.ManifestError, match="was removed"):
         pair.train(1)
+    module.head = head.float()
+    pair.train(1)
+    pair.compare()
 
 
 def test_a_kept_module_that_is_behind_does_not_run_without_its_layer(pair):

@@ -24,7 +24,8 @@ from unittest.mock import NonCallableMock
 
 HERE = Path(__file__).resolve().parent
 # In an environment it stays with the torch that it was built for.
-BUILD = (Path(sys.prefix) if sys.prefix != sys.base_prefix else HERE.parents[2] / "build") / "simulated-device"
+_IS_OWN_ENVIRONMENT = sys.prefix != sys.base_prefix and os.access(sys.prefix, os.W_OK)
+BUILD = (Path(sys.prefix) if _IS_OWN_ENVIRONMENT else HERE.parents[2] / "build") / "simulated-device"
 _COLLECTIVES = (
     "allreduce_", "allgather_", "_allgather_base_", "allgather_into_tensor_coalesced_", "_reduce_scatter_base_",
     "reduce_scatter_tensor_coalesced_", "broadcast_", "scatter_", "gather_", "barrier",

@@ -359,9 +359,9 @@ class Episode:
             run.unkept.add(version)
             run.unwritten_scores.add(version)
             return
-        if run.best is version:
+        if run.best is version:  # A worse score goes into the manifest of the checkpoint that is there.
             run.records.append(version)
-        run.written_step = max(run.written_step, min(version.step, run.newest.step))
+            run.written_step = max(run.written_step, min(version.step, run.newest.step))
 
     def score(self, name):
         run = self.trained_run(name)

@@ -50,7 +50,7 @@ def download(quick: bool, port: int, byte_count: int) -> List[Row]:
         connection.sendall(b"GET /v1/models/model/p0.safetensors HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
         assert received(connection) >= byte_count
 
-    memory = os.memfd_create("bench")
+    memory = os.open("/dev/shm", os.O_TMPFILE | os.O_RDWR, 0o600)
     os.posix_fallocate(memory, 0, byte_count)
 
     def send(listener: socket.socket) -> None:

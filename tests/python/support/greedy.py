@@ -126,7 +126,7 @@ def main(directory: Path, uid: int) -> None:
     weights: dict[str, np.ndarray] = {"w": np.ones(COUNT, np.float32)}
     with as_user(uid):
         client = emad.Client(f"ipc://{directory}/emad.sock", timeout=600)
-        trainer = client.trainer("greedy", weights, profiles=["ema=constant:decay=0.5"])
+        trainer = client.trainer("greedy", weights, profiles=["ema=constant:decay=0.5"], resume="never")
         trainer.push(1, weights, wait=True)
     held = [User(directory, uid) for _ in range(38)]
     fill_models(held[0])

@@ -4,6 +4,7 @@ import copy
 import gc
 import os
 import pickle
+import statistics
 import time
 import warnings
 import weakref
@@ -317,7 +318,7 @@ def test_a_non_blocking_update_leaves_the_copy_to_another_thread(client, name):
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 
     def blocked(non_blocking):
-        """The least CPU time that the calling thread spends in an update."""
+        """The median CPU time of the calling thread in an update. In single ones, other threads may copy it all."""
         times, options = [], {"optimizer": optimizer, "non_blocking": non_blocking}
         with ModelEMA(model, name=name, client=client, resume="never", **options) as ema:
             for _ in range(12):
@@ -326,7 +327,7 @@ def test_a_non_blocking_update_leaves_the_copy_to_another_thread(client, name):
                 times.append(time.thread_time() - began)
                 ema.flush()
                 ema.fence()  # as the next step would; the first updates are copied at once
-        return min(times)
+        return statistics.median(times)
 
     assert blocked(True) < blocked(False) / 4  # typically 1/100, for 64 MiB
 

@@ -5,12 +5,14 @@
  */
 #include "client/emad.h"
 #include "tests/integration/calls.h"
+#include "tests/integration/process.h"
 #include "tests/integration/staged_model.h"
 #include "tests/run_suite.h"
 
 #include <check.h>
 #include <fcntl.h>
 #include <pthread.h>
+#include <signal.h>
 #include <string.h>
 #include <sys/mman.h>
 #include <unistd.h>
@@ -159,6 +161,33 @@ START_TEST(a_stage_that_a_device_failed_to_fill_is_left_out)
 }
 END_TEST
 
+START_TEST(a_caller_that_polls_hears_of_a_stall_as_soon_as_the_push_has_failed)
+{
+	struct device device = {.lock = PTHREAD_MUTEX_INITIALIZER, .value = 5};
+	struct emad_client *hasty;
+	struct emad_trainer *polling;
+	struct emad_stages own;
+	uint32_t other;
+	int code;
+
+	OK(emad_client_open(harness.url, 3000, &hasty));
+	polling = staged_model_train(hasty, "polled", EMAD_TENSOR_DEVICE);
+	OK(emad_stages_map(polling, &own));
+	OK(emad_stage_take(polling, &own, 0, &device.stage));
+	OK(emad_stage_take(polling, &own, 0, &other)); /* so the next push would have to ask for a stage */
+	process_stand_still(harness.pid);
+	OK(emad_stage_push_begin(polling, 1, &own, device.stage, device_fill, &device));
+	do
+		code = emad_settle(polling, 50);
+	while (code == EMAD_ETIMEOUT);
+	kill(harness.pid, SIGCONT);
+	ck_assert_int_eq(code, EMAD_EBUSY);
+	emad_trainer_close(polling);
+	emad_stages_unmap(&own);
+	emad_client_close(hasty);
+}
+END_TEST
+
 START_TEST(what_a_device_fills_is_pushed_although_the_daemon_has_lost_the_stage)
 {
 	struct device device = {.lock = PTHREAD_MUTEX_INITIALIZER, .value = 11};
@@ -199,6 +228,7 @@ int main(void)
 	tcase_add_test(cases, what_lies_in_a_stage_that_the_daemon_lost_is_pushed_all_the_same);
 	tcase_add_test(cases, two_stages_are_pushed_while_a_device_still_fills_them);
 	tcase_add_test(cases, a_stage_that_a_device_failed_to_fill_is_left_out);
+	tcase_add_test(cases, a_caller_that_polls_hears_of_a_stall_as_soon_as_the_push_has_failed);
 	tcase_add_test(cases, what_a_device_fills_is_pushed_although_the_daemon_has_lost_the_stage);
 	tcase_add_test(cases, a_new_mapping_has_its_pages_and_can_have_huge_ones);
 	return run_suite_as(suite_of(cases), CK_NOFORK);

@@ -207,16 +207,11 @@ def test_whatever_a_step_asks_of_a_daemon_that_hangs_costs_one_wait(own_daemon, 
     timeout = 4
 
     def train(case, steps):
-        """Returns the seconds without the forward and backward passes, which take long on a busy machine."""
-        training, seconds = trainings[case], 0.0
+        training, began = trainings[case], time.monotonic()
         for _ in range(steps):
-            training.backward()
-            began = time.monotonic()
-            training.optimizer.step()
-            training.update()
+            training.train(1)
             EACH_STEP[case][1](training)
-            seconds += time.monotonic() - began
-        return seconds
+        return time.monotonic() - began
 
     slow, due = list(EACH_STEP), time.monotonic() + WAIT_SECONDS
     while slow:

@@ -356,7 +356,7 @@ def written_in_a_swap():
 def kept_tensors():
     """What one rank keeps of the averaged module is current, in any thread, and the others need not know of it."""
     model, generator = fsdp(), torch.Generator().manual_seed(rank)
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.1, foreach=False)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01, foreach=False)  # 0.1 can diverge on four ranks
     options = {"name": "shards/kept", "schedule": "constant:decay=0.75", "client": client, "resume": "never"}
     with emad.torch.ModelEMA(model, **options) as ema:
         expected, (name, parameter) = whole_of(model), next(ema.ema.named_parameters())

@@ -261,7 +261,7 @@ static void slot_profile_table(struct table *table)
 	MEMBER(action, "of the last update: 0 copy, 1 lerp, 2 noop, 3 zero");
 	MEMBER(fired, "calls that changed the average, whatever its schedule was then; 0: none, or not known");
 	MEMBER(nonfinite, "tensors whose average holds NaN or infinity; 0 unless the guards let them in");
-	MEMBER(drift, "float64: sqrt(sum (x-s)^2) over all averaged elements; x the snapshot, s the average before");
+	MEMBER(drift, "float64: sqrt(sum (x-s)^2) over the averaged parameters; x the snapshot, s the average before");
 	MEMBER(value_norm, "float64: sqrt(sum x^2)");
 	cursor_finish(&cursor, sizeof(struct STRUCT));
 #undef STRUCT

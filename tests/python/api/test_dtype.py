@@ -134,9 +134,8 @@ def test_what_is_too_large_becomes_infinite_or_the_largest_value_where_there_is_
         assert served.tensor("w").tolist() == [infinity, -infinity, infinity, 449, 465, 65504, infinity]
     with view(dtype="bf16") as served:
         assert served.tensor("w")[2] == infinity
-    if hasattr(torch, "float8_e4m3fn"):
-        with view(dtype="f8_e4m3") as served:
-            assert served.tensor("w").float().tolist() == [448, -448, 448, 448, 448, 448, 448]
+    with view(dtype="f8_e4m3") as served:
+        assert served.tensor("w").float().tolist() == [448, -448, 448, 448, 448, 448, 448]
 
 
 def test_flushing_of_subnormal_numbers_in_this_thread_changes_nothing(opened):

@@ -127,8 +127,6 @@ def test_arrays_of_every_numpy_dtype_are_averaged_or_copied(client, name, kind):
 
 
 def test_float8_weights_are_averaged_where_torch_has_them(client, name):
-    if not hasattr(torch, "float8_e4m3fn"):
-        pytest.skip("this torch has no float8")
     kinds = [torch.float8_e4m3fn, torch.float8_e5m2]
     start = {str(dtype): torch.zeros(4).to(dtype) for dtype in kinds}
     with client.trainer(name, start, profiles=HALF) as trainer:
@@ -182,8 +180,6 @@ def test_tensors_that_are_not_contiguous_may_be_pushed_in_and_out_of_inference_m
 
 
 def test_the_default_device_makes_no_difference(client, name):
-    if not hasattr(torch, "set_default_device"):
-        pytest.skip("this torch has no default device")
     turned = torch.arange(6.0).reshape(2, 3).t()
     with torch.device("meta"):  # does what set_default_device("cuda") does, without CUDA
         with client.trainer(name, {"w": turned}, profiles={"ema": "constant:decay=0"}) as trainer:

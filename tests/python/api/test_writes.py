@@ -1,7 +1,6 @@
 """Weights that are changed behind a push: what was copied of them half never enters an average."""
 
 import gc
-import inspect
 import warnings
 
 import emad
@@ -11,9 +10,6 @@ from conftest import WAIT_SECONDS
 from emad._ema.write_check import CHECKED_STEPS
 from emad._models import optimizers
 from emad.torch import ModelEMA
-
-HAS_FUSED = "fused" in inspect.signature(torch.optim.SGD).parameters
-needs_fused = pytest.mark.skipif(not HAS_FUSED, reason="this PyTorch has no fused SGD, as 1.13")
 
 
 def test_a_snapshot_that_was_changed_before_the_fence_is_left_out(client, name):
@@ -40,7 +36,6 @@ def test_a_snapshot_that_was_changed_before_the_fence_is_left_out(client, name):
         assert view.step == 3
 
 
-@pytest.mark.skipif(torch.__version__ < "2.4", reason="this PyTorch has no fused SGD on the CPU")
 def test_a_fused_optimizer_waits_for_the_copy(client, name):
     """PyTorch does not count a fused optimizer's writes."""
     weights = {str(index): torch.ones(1 << 18, requires_grad=True) for index in range(16)}
@@ -60,8 +55,6 @@ def test_a_fused_optimizer_waits_for_the_copy(client, name):
 def test_an_optimizer_of_sharded_weights_is_heard(one_process):
     """Such an optimizer has other tensor objects than those that are copied."""
     sharding = pytest.importorskip("torch.distributed.tensor")
-    if not hasattr(sharding, "DTensor"):
-        pytest.skip("this PyTorch has no public DTensor")
     mesh = sharding.init_device_mesh("cpu", (1,))
     weight = torch.nn.Parameter(sharding.distribute_tensor(torch.ones(4), mesh, [sharding.Shard(0)]))
     place, heard = weight.to_local().data_ptr(), []
@@ -94,14 +87,14 @@ class Normalized(torch.nn.Linear):
 @pytest.mark.long
 @pytest.mark.parametrize(
     "changed_by",
-    ["forward", "another optimizer", pytest.param("another fused one", marks=needs_fused), "load_state_dict"],
+    ["forward", "another optimizer", "another fused one", "load_state_dict"],
 )
 def test_an_average_holds_whole_snapshots_whoever_changes_weights(client, name, changed_by):
     model = torch.nn.Sequential(*[Normalized(512, 512, bias=False) for _ in range(16)])
     given, other = (torch.optim.SGD(model.parameters(), lr=0.1) for _ in range(2))
     for parameter in model.parameters():
         parameter.grad = torch.ones_like(parameter)
-    fused = torch.optim.SGD(model.parameters(), lr=0.1, **({"fused": True} if HAS_FUSED else {}))
+    fused = torch.optim.SGD(model.parameters(), lr=0.1, fused=True)
     loaded = {key: value + 1 for key, value in model.state_dict().items()}
     change = {
         "forward": lambda: model(torch.ones(1, 512)),
@@ -109,9 +102,7 @@ def test_an_average_holds_whole_snapshots_whoever_changes_weights(client, name, 
         "another fused one": fused.step,
         "load_state_dict": lambda: model.load_state_dict(loaded),
     }[changed_by]
-    waits = (
-        "other" in changed_by and optimizers._register is not None
-    )  # PyTorch 1.13 does not tell of other optimizers' steps
+    waits = "other" in changed_by
     options = {"optimizer": given, "non_blocking": True, "schedule": "constant:decay=0"}
     with ModelEMA(model, name=name, client=client, **options) as ema:
         for _ in range(CHECKED_STEPS):  # the writes begin later
@@ -156,7 +147,7 @@ def test_an_average_that_is_never_closed_leaves_no_hook_behind(client, name):
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     averages = [ModelEMA(model, optimizer=optimizer, name=f"{name}/{i}", client=client) for i in range(2)]
     averages.pop().close()
-    assert optimizers._before_steps._hook is not None or optimizers._register is None  # PyTorch 1.13 has no such hook
+    assert optimizers._before_steps._hook is not None
     averages.clear()
     gc.collect()
     assert set(optimizers._before_steps._watches) == others

@@ -79,8 +79,6 @@ def job(kind, call, net, is_held, **options):
 @pytest.mark.parametrize("kind", ORIGINALS)
 @pytest.mark.parametrize("call", [on_two_cpus, pytest.param(on_two_gpus, marks=devices.cuda_only)])
 def test_data_parallel_gives_the_originals_values_and_rounds_no_ema(request, client, call, kind, is_held):
-    if kind == "AveragedModel" and torch.__version__ < (2, 0):
-        pytest.skip("this PyTorch's own class does not copy the buffers")
     net = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.BatchNorm1d(4))
     if call is on_two_gpus:
         request.getfixturevalue("device")

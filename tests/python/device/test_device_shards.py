@@ -9,10 +9,10 @@ import test_sharded_zoo
 import test_shards
 from devices import DEVICE
 from nodes import running_nodes
-from ranks import need_dcp, need_gloo
+from ranks import need_gloo
 
 device = devices.device
-pytestmark = [need_gloo, need_dcp]
+pytestmark = [need_gloo]
 
 # FSDP2, FSDP, tensor parallelism and ZeRO-3. The shards of FSDP and ZeRO-3 end within rows, and so have several boxes.
 EACH_KIND = ["fsdp", "flat_parameters", "tensor_parallel", "partitioned", "restored"]

@@ -159,8 +159,7 @@ def test_any_order_gives_one_ema(daemon, name):
 
 if __name__ == "__main__":
     torch.distributed.init_process_group("gloo")
-    # Old PyTorch refreshes a module that is read at each step in update(), where rank 1 then waits for rank 0's.
-    for first in range(2 if hasattr(torch._C, "_storage_Use_Count") else 1):
+    for first in range(2):
         skips_steps(sys.argv[1], first)
     for case in itertools.product(MAKERS, ("before", "wrapper", "module"), ("all", "rank0"), ("wrapper", "module")):
         train(sys.argv[1], *case)

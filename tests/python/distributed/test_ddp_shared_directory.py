@@ -6,7 +6,6 @@ import time
 
 import emad
 import pytest
-import requeued_rank
 import torch
 import torch.distributed as dist
 from conftest import WAIT_SECONDS
@@ -15,8 +14,7 @@ from ranks import need_gloo
 from requeued_job import Cluster
 from requeued_rank import NAME, Launch
 
-needs_fsdp2 = pytest.mark.skipif(not hasattr(requeued_rank, "init_device_mesh"), reason="needs FSDP2")
-pytestmark = [pytest.mark.long, need_gloo, needs_fsdp2]
+pytestmark = [pytest.mark.long, need_gloo]
 
 
 def read_all(ema, client):

@@ -99,7 +99,7 @@ def be_rank_of_flat_shards(use_orig_params):
     check_frozen_base(model, net, step, lambda: FSDP.summon_full_params(model))
 
 
-@pytest.mark.skipif(not dist.is_available() or torch.__version__ < (2, 6), reason="this torch has no FSDP on a CPU")
+@pytest.mark.skipif(not dist.is_available(), reason="this PyTorch has no process groups")
 @pytest.mark.long
 @pytest.mark.parametrize("layout", ["flat", "flat with original parameters"])
 def test_frozen_flat_shards_are_left_out_and_the_ema_is_right(own_daemon, layout):
@@ -108,7 +108,7 @@ def test_frozen_flat_shards_are_left_out_and_the_ema_is_right(own_daemon, layout
     run_ranks(own_daemon, [__file__, layout])
 
 
-@pytest.mark.skipif(not dist.is_available() or torch.__version__ < (2, 6), reason="this torch has no fully_shard()")
+@pytest.mark.skipif(not dist.is_available(), reason="this PyTorch has no process groups")
 @pytest.mark.long
 @pytest.mark.parametrize("dimension", [0, 1])
 def test_frozen_and_dropped_shards_are_left_out_and_the_ema_is_right(own_daemon, dimension):

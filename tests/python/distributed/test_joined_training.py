@@ -6,7 +6,6 @@ import shutil
 import subprocess
 
 import pytest
-import torch
 from conftest import SUPPORT, WAIT_SECONDS
 from joined_runs import NAME, Cluster, tensors_in
 from ranks import need_gloo, run_ranks
@@ -14,7 +13,6 @@ from ranks import need_gloo, run_ranks
 pytestmark = [
     pytest.mark.long,
     need_gloo,
-    pytest.mark.skipif(torch.__version__ < "2.6", reason="this PyTorch has no public FSDP2"),
 ]
 
 STEPS = 12

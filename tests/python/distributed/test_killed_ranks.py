@@ -14,9 +14,9 @@ import emad
 import pytest
 import torch
 from conftest import IMPORT_PATH, SWEEPS_WHOLE, WAIT_SECONDS, DaemonProcess, chance
-from ranks import need_dcp, need_gloo
+from ranks import need_gloo
 
-pytestmark = [pytest.mark.kill, need_gloo, need_dcp]
+pytestmark = [pytest.mark.kill, need_gloo]
 
 NAME = "killed/net"
 DECAY = 0.75

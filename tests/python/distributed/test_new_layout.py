@@ -11,11 +11,11 @@ from conftest import WAIT_SECONDS, sampled
 from emad._group.whole import Average, Node, newest_whole, sources_of
 from emad._ranks.node_boxes import UNFINISHED
 from nodes import HERE, running_nodes
-from ranks import need_dcp, need_gloo
+from ranks import need_gloo
 from told_rank import ROWS, ContinuedTraining
 from told_ranks import do_all, told_ranks
 
-pytestmark = [pytest.mark.kill, need_gloo, need_dcp]
+pytestmark = [pytest.mark.kill, need_gloo]
 
 DECAYS = {"ema": 0.5, "slow": 0.75, "slower": 0.875}  # more averages than a daemon has stages
 EXCHANGES = [

@@ -45,9 +45,7 @@ def test_a_rank_that_does_not_come_is_named_as_soon_as_collectives_would_give_up
         Meeting("average", 0, NAMES).await_all("the average", 7, 600)
 
 
-@pytest.mark.parametrize("has_compare_set", {False, rendezvous._HAS_SAFE_COMPARE_SET})
-def test_naming_the_missing_ranks_overwrites_no_arrival(store, monkeypatch, has_compare_set):
-    monkeypatch.setattr(rendezvous, "_HAS_SAFE_COMPARE_SET", has_compare_set)
+def test_naming_the_missing_ranks_overwrites_no_arrival(store):
     assert [rendezvous.set_default(store, "key", value) for value in "ab"] == [b"a", b"a"]
     names = [*NAMES, "the third"]
     for number in range(2):
@@ -104,8 +102,6 @@ def test_a_collective_that_pytorch_gives_up_says_whom_it_lacked(store):
 @pytest.fixture
 def store_that_has_gone():
     """The other ranks' end of it: the first rank had it."""
-    if not hasattr(torch, "compile"):
-        pytest.skip("PyTorch 1.13 may end the process when the first rank's store has gone")
     port = free_port()
     first = torch.distributed.TCPStore("127.0.0.1", port, None, True, wait_for_workers=False)
     other = torch.distributed.TCPStore("127.0.0.1", port, None, False)

@@ -14,7 +14,7 @@ from conftest import WAIT_SECONDS, DaemonProcess
 from joined_runs import tensors_in
 from nodes import running_nodes
 from pages import examples
-from ranks import need_dcp, need_gloo
+from ranks import need_gloo
 from told_rank import (
     COLUMNS,
     ROWS,
@@ -25,7 +25,7 @@ from told_rank import (
 )
 from told_ranks import Reader, do_all, told_ranks, wait_for
 
-pytestmark = [pytest.mark.network, need_gloo, need_dcp]
+pytestmark = [pytest.mark.network, need_gloo]
 
 
 @pytest.fixture

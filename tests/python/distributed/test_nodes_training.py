@@ -9,7 +9,7 @@ import emad
 import pytest
 from conftest import SUPPORT, WAIT_SECONDS
 from nodes import HERE, running_nodes
-from ranks import need_fsdp2, need_gloo, run_ranks
+from ranks import need_gloo, run_ranks
 from told_ranks import do_all, told_ranks, wait_for
 
 pytestmark = need_gloo
@@ -258,7 +258,6 @@ def test_an_archived_run_is_restored_on_all_nodes_by_its_weights(tmp_path, name)
             assert view.step == 7 and (view["weight"] == whole["weight"]).all()
 
 
-@need_fsdp2
 def test_a_node_that_goes_back_knows_the_weights_with_which_training_goes_on(tmp_path, name):
     with running_nodes(tmp_path) as nodes:
         run_script(nodes, name)
@@ -269,7 +268,6 @@ def test_a_node_that_goes_back_knows_the_weights_with_which_training_goes_on(tmp
     assert "at step 5" in said[0][0] and "Warning" not in said[0][0], said
 
 
-@need_fsdp2
 def test_a_training_that_loads_its_own_checkpoint_keeps_the_scores_of_all_nodes(tmp_path, name):
     with running_nodes(tmp_path) as nodes, emad.Client([node.url for node in nodes], WAIT_SECONDS) as client:
         for count in 3, 5:

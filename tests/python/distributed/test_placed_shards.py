@@ -98,7 +98,7 @@ def be_rank(rank, client):
             client.view(name, step=step, timeout=0, group=world)
 
 
-@pytest.mark.skipif(not dist.is_available() or torch.__version__ < (2, 3), reason="Megatron needs a newer PyTorch")
+@pytest.mark.skipif(not dist.is_available(), reason="this PyTorch has no process groups")
 def test_the_shards_make_one_ema_that_loads_with_any_parallelism_and_padding(daemon, client):
     from ranks import run_ranks  # not in the ranks, which do not have pytest's fixtures
 

@@ -21,7 +21,7 @@ from requeued_job import Cluster
 from requeued_rank import NAME, Launch
 
 load_file = pytest.importorskip("safetensors.torch").load_file
-pytestmark = [need_gloo, pytest.mark.skipif(not hasattr(requeued_rank, "init_device_mesh"), reason="needs FSDP2")]
+pytestmark = need_gloo
 
 HOSTS = "abcd"
 DISKS = ["home", "home", "shared", "local", "local", "empty"]

@@ -41,7 +41,6 @@ dist.destroy_process_group()
 
 @need_gloo
 @pytest.mark.long
-@pytest.mark.skipif(torch.__version__ < (2, 5), reason="this torch has no public DTensor")
 def test_shards_of_any_placement_are_put_together(daemon):
     run_ranks(daemon, ["-c", ALL_PLACEMENTS], world=4)
 

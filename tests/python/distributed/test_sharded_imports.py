@@ -40,7 +40,7 @@ def be_rank():
 
 
 @pytest.mark.long
-@pytest.mark.skipif(not dist.is_available() or torch.__version__ < (2, 6), reason="this torch has no fully_shard()")
+@pytest.mark.skipif(not dist.is_available(), reason="this PyTorch has no process groups")
 @pytest.mark.parametrize("node_count", [1, 2])
 def test_a_sharded_job_continues_an_import_under_another_prefix(tmp_path, node_count):
     from joined_runs import Cluster  # not in the ranks, which do not have pytest's fixtures

@@ -190,8 +190,8 @@ def test_sharded_models_are_read_and_followed(tmp_path, name):
     from nodes import running_nodes
     from ranks import need_gloo, run_ranks
 
-    if need_gloo.args[0] or not hasattr(torch, "accelerator"):
-        pytest.skip("this PyTorch has no gloo, or no FSDP2")
+    if need_gloo.args[0]:
+        pytest.skip("this PyTorch has no gloo")
     with running_nodes(tmp_path) as nodes:
         run_ranks(None, [__file__, IMPORT_PATH, name, tmp_path, nodes[0].url], nodes=nodes)
 

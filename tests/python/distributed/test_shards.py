@@ -1,13 +1,11 @@
 """Models that several processes hold together: sharded.py is what each of them runs."""
 
 import pytest
-import torch
 from conftest import SUPPORT, sampled
 from nodes import running_nodes
-from ranks import need_dcp, need_gloo, run_ranks
+from ranks import need_gloo, run_ranks
 
-need_fsdp2 = pytest.mark.skipif(torch.__version__ < "2.6", reason="this PyTorch has no public FSDP2")
-pytestmark = [pytest.mark.kill, need_gloo, need_dcp, need_fsdp2]
+pytestmark = [pytest.mark.kill, need_gloo]
 
 # `make check` takes some by chance, `make check-kill` all.
 LAYOUTS = [

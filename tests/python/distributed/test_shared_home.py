@@ -15,8 +15,7 @@ from requeued_job import Cluster
 from requeued_rank import NAME, Launch
 
 safetensors = pytest.importorskip("safetensors.numpy")
-needs_fsdp2 = pytest.mark.skipif(not hasattr(requeued_rank, "init_device_mesh"), reason="needs FSDP2")
-pytestmark = [need_gloo, needs_fsdp2, pytest.mark.filterwarnings("ignore::emad.MetricWarning")]
+pytestmark = [need_gloo, pytest.mark.filterwarnings("ignore::emad.MetricWarning")]
 
 JOB = Launch("abc", 0, 16, saves=[16], scores={8: 1, 16: 2}, options={"posthoc": 4, "every": 4})
 ORDINARY = {"w": np.ones(3, np.float32)}

@@ -18,11 +18,11 @@ from conftest import PACKAGE, ROOT, WAIT_SECONDS, DaemonProcess
 from joined_runs import tensors_in
 from pages import YOURS, examples
 from ports import free_port
-from ranks import all_said, need_fsdp2, need_gloo
+from ranks import all_said, need_gloo
 from test_own_daemon import home  # noqa: F401
 from warm_python import warm_python
 
-pytestmark = [need_gloo, need_fsdp2]
+pytestmark = [need_gloo]
 needs_no_daemon = pytest.mark.skipif(
     os.path.exists("/run/emad/emad.sock"), reason="this host has a daemon for everybody"
 )

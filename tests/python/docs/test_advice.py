@@ -158,7 +158,6 @@ def test_the_row_for_failing_checkpoints_saves_the_run(own_daemon, shell):  # no
         assert client.show("net")["checkpoint"]["step"] == 3
 
 
-@pytest.mark.skipif(not hasattr(torch.amp, "GradScaler"), reason="this PyTorch has no GradScaler for CPUs")
 @pytest.mark.long
 def test_a_step_that_grad_scaler_skips_averages_the_unchanged_weights(daemon, name):
     model = torch.nn.Linear(2, 1)

@@ -11,7 +11,6 @@ from conftest import ROOT
 from example_scripts import EXAMPLES, environment_of, run_example
 from pages import examples, missing_output
 from ports import free_port
-from ranks import need_dcp
 from warm_python import warm_python
 
 
@@ -93,7 +92,7 @@ def test_a_killed_run_resumes_to_the_ema_of_an_uninterrupted_one(environment, tm
     assert [resumed] == run_example("resume.py", environment, tmp_path / "uninterrupted")
 
 
-@pytest.mark.parametrize("name", ["ddp", pytest.param("fsdp2", marks=need_dcp)])
+@pytest.mark.parametrize("name", ["ddp", "fsdp2"])
 def test_all_ranks_validate_the_same_ema(own_daemon, environment, tmp_path, name):
     if name == "fsdp2" and not hasattr(pytest.importorskip("torch.distributed.fsdp"), "fully_shard"):
         pytest.skip("this PyTorch has no fully_shard")

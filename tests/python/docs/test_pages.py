@@ -61,8 +61,6 @@ def test_the_examples_run_as_typed(home, emactl, tmp_path, page, heading, before
     text = program(before, [block for block in examples(page, heading) if block != EVALUATE])
     if "-m emad.migrate" in text or "evaluate.py" in text:
         pytest.importorskip("safetensors", reason="emad[migrate] brings it along")
-    if "get_state_dict" in text and torch.__version__ < "2.3":
-        pytest.skip("this PyTorch has no get_state_dict")
     done = subprocess.run(
         [warm_python(), "-c", text], env=home, cwd=tmp_path, check=False, capture_output=True, text=True
     )

@@ -81,8 +81,6 @@ emad = sys.modules["emad"] = types.ModuleType("emad")
 emad.torch = sys.modules["emad.torch"] = types.SimpleNamespace(ModelEMA=ModelEMA)
 """
 
-pytestmark = pytest.mark.skipif(torch.__version__ < (2, 0), reason="this PyTorch has no hooks for all optimizers")
-
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory):

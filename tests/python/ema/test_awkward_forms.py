@@ -3,7 +3,6 @@
 import contextlib
 import copy
 import itertools
-import warnings
 from types import SimpleNamespace
 
 import emad
@@ -184,7 +183,6 @@ LOST.update(ReturningNothing="both", stages="layers.2.both")
 def test_a_tensor_that_the_state_lacks_is_named(model, client, name):
     job = Job("ModelEMA", model, name=name, client=client).train(1, 3)
     state = job.saved()[2]
-    warnings.filterwarnings("ignore", ".*state's tensors were changed in place")  # PyTorch 2.3 notices the deletion
     with job.ema:
         with pytest.raises(emad.ManifestError, match="both|left"):
             job.ema.load_state_dict(without(state, LOST[model]))

@@ -12,7 +12,6 @@ from emad._models.selection import copying
 from emad._ranks.boxes import boxes_of
 
 HALF = "constant:decay=0.5"
-needs_torch_2 = pytest.mark.skipif(not hasattr(torch, "compile"), reason="needs PyTorch 2")
 
 
 class Packed(torch.Tensor):
@@ -37,7 +36,6 @@ def with_packed_base(requires_grad):
     return model
 
 
-@needs_torch_2
 def test_a_frozen_tensor_subclass_stays_as_the_model_has_it(client, name):
     model, x = with_packed_base(False), torch.randn(2, 8)
     with emad.torch.ModelEMA(model, schedule=HALF, name=name, client=client) as ema:
@@ -50,7 +48,6 @@ def test_a_frozen_tensor_subclass_stays_as_the_model_has_it(client, name):
         assert isinstance(ema.state_dict()["ema"]["0.weight"], Packed) and "Packed" in ema.report
 
 
-@needs_torch_2
 def test_a_trained_tensor_subclass_is_refused_by_name(client, name):
     model = with_packed_base(True)
     with pytest.raises(TypeError, match=r"'0\.weight'.*Packed"):
@@ -119,8 +116,6 @@ def test_patterns_are_used_only_where_they_select_exactly():
 def test_a_dtensor_is_placed_by_its_own_shard_order():
     fake = pytest.importorskip("torch.testing._internal.distributed.fake_pg")
     tensors = pytest.importorskip("torch.distributed.tensor")
-    if not hasattr(tensors, "DTensor"):
-        pytest.skip("this PyTorch has no public DTensor")
     torch.distributed.init_process_group("fake", store=fake.FakeStore(), rank=2, world_size=6)
     try:
         mesh = tensors.init_device_mesh("cpu", (2, 3))  # this rank is at (0, 2)

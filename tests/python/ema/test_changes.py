@@ -17,7 +17,6 @@ from emad._ema.schedules import decay_of
 from models import assert_same
 
 pytestmark = [
-    pytest.mark.skipif(not hasattr(torch, "compile"), reason="the originals need PyTorch 2"),
     pytest.mark.filterwarnings("error::emad.EmadWarning"),
 ]
 EARLY = {"update_after_step": 1, "update_every": 2, "beta": 0.9}
@@ -87,7 +86,6 @@ def test_a_load_that_raises_changes_nothing(client, kind, spoiled):
     training.train(2).shown()
     where, key = first_weight(state)
     where[key] = spoiled
-    warnings.filterwarnings("ignore", ".*this state's tensors were changed in place")  # PyTorch 2.3 brings this warning
     if "decay" in state:
         state["decay"] = 0.2
     with pytest.raises((emad.Error, RuntimeError)):

@@ -216,6 +216,5 @@ for wrap in (torch.nn.parallel.DistributedDataParallel, fully_shard):
 
 @pytest.mark.long
 @need_gloo
-@pytest.mark.skipif(torch.__version__ < (2, 6), reason="this PyTorch has no fully_shard")
 def test_each_rank_reads_it(daemon, name, tmp_path):
     run_ranks(daemon, ["-c", ON_RANKS, name, tmp_path])

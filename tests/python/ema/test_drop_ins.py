@@ -323,7 +323,6 @@ def ultralytics(tmp_path, monkeypatch):
         del sys.modules[name]
 
 
-@pytest.mark.skipif(not hasattr(torch, "_foreach_lerp_"), reason=f"torch {torch.__version__} has no _foreach_lerp_")
 def test_a_model_of_ultralytics_is_averaged_and_resumed_as_by_its_trainer(client, name, ultralytics):
     kind = type("DetectionModel", (WithBuffers,), {"__module__": "ultralytics.nn.tasks"})
     torch.manual_seed(0)
@@ -430,8 +429,6 @@ NUMBERS = {
 @pytest.mark.parametrize("kind", NUMBERS)
 def test_numbers_may_be_computed_ones(client, name, model, kind):
     """NumPy's numbers have another repr(), and a count is often a quotient."""
-    if kind == "torch's functions" and not hasattr(swa_utils, "get_ema_multi_avg_fn"):
-        pytest.skip(f"torch {torch.__version__} has no such functions")
     schedules = []
     for number in (float, np.float64, np.float32):
         with NUMBERS[kind](number, model, name=name, client=client, resume="never"), client.view(name) as view:

@@ -33,13 +33,7 @@ STRATEGIES = {
     "one's own multi": lambda: ({"multi_avg_fn": warmed_up},) * 2,
 }
 
-needs_new_torch = pytest.mark.skipif(
-    not hasattr(swa_utils, "get_ema_avg_fn"),
-    reason=f"the AveragedModel of torch {torch.__version__} has no such functions, and leaves buffers as they were",
-)
 
-
-@needs_new_torch
 @pytest.mark.parametrize("strategy", STRATEGIES)
 def test_averaged_model_averages_as_torch_s(client, name, model, strategy):
     ours, theirs = STRATEGIES[strategy]()
@@ -55,7 +49,6 @@ def test_averaged_model_averages_as_torch_s(client, name, model, strategy):
             assert_same(averaged.state_dict(), reference.state_dict())
 
 
-@needs_new_torch
 @pytest.mark.parametrize("schedule", [emad.torch.ema(0.9), "constant:decay=0.9", "keras:momentum=0.9;average=head.*"])
 def test_averaged_model_averages_buffers_on_request(client, name, model, schedule):
     """Also by schedules that have no setting for buffers."""
@@ -74,7 +67,6 @@ def test_averaged_model_averages_buffers_on_request(client, name, model, schedul
         assert_close(found, expected)
 
 
-@needs_new_torch
 def test_averaged_model_has_the_model_s_buffers_that_are_not_persistent(client, name, model):
     """As in torch's class: a training may change these buffers, before and after the average was first looked at."""
     model.register_buffer("scale", torch.zeros(2), persistent=False)
@@ -167,7 +159,6 @@ def test_update_bn_works_on_an_averaged_model(client, name, model):
         assert_close(averaged.state_dict(), reference.state_dict())
 
 
-@needs_new_torch
 @pytest.mark.parametrize("asynchronous", [False, True], ids=["synchronous", "asynchronous"])
 def test_averaged_model_has_the_values_of_torch_s_at_every_step_of_a_training(client, name, model, asynchronous):
     generator = torch.Generator().manual_seed(0)
@@ -193,7 +184,6 @@ def test_wrapped_models_have_the_names_of_what_they_wrap(client, name, model):
         assert set(averaged.state_dict()) == {"n_averaged"} | {f"module.{key}" for key in model.state_dict()}
 
 
-@needs_new_torch
 def test_torch_s_averaged_model_loads_the_state(client, name, model, tmp_path):
     generator = torch.Generator().manual_seed(1)
     reference = swa_utils.AveragedModel(model)
@@ -209,7 +199,6 @@ def test_torch_s_averaged_model_loads_the_state(client, name, model, tmp_path):
     assert_close(resumed.state_dict(), reference.state_dict())
 
 
-@needs_new_torch
 @pytest.mark.parametrize("strategy", ["default", "ema"])
 def test_averaged_model_goes_on_from_a_state_of_torch_s(client, name, model, strategy):
     ours, theirs = STRATEGIES[strategy]()
@@ -343,7 +332,6 @@ def test_a_function_of_one_s_own_gets_no_weights_that_are_no_numbers(client, nam
         assert_same(averaged.state_dict(), reference.state_dict())
 
 
-@needs_new_torch
 @pytest.mark.parametrize("strategy", ["default", "ema", "one's own"])
 def test_a_count_that_is_set_takes_effect(client, name, model, strategy):
     """torchvision's train.py sets the count to 0 after each update while the learning rate warms up."""

@@ -13,15 +13,11 @@ from typing import Any
 import pytest
 import torch
 from conftest import in_time
-from dynamo import CAN_COMPILE
 from emad.torch import AveragedModel, ModelEMA, ModelEmaV3, ema
 from models import WithBuffers, assert_close, assert_same, change
 from torch.optim import swa_utils
 
 Original = swa_utils.AveragedModel
-_PROTOTYPE = Original(
-    torch.nn.Module()
-)  # made now, because PyTorch 1.13 cannot make one when another class has its name
 
 
 @pytest.fixture(params=["imported", "put in the place of torch's"])
@@ -55,7 +51,7 @@ def saved(average: Any) -> Any:
     file = io.BytesIO()
     torch.save(average, file)
     file.seek(0)
-    return torch.load(file, **({"weights_only": False} if hasattr(torch, "compile") else {}))
+    return torch.load(file, weights_only=False)
 
 
 @pytest.mark.usefixtures("place")
@@ -63,7 +59,7 @@ def saved(average: Any) -> Any:
 def test_a_copy_is_of_torch_s_class_and_goes_on(client: Any, name: str, model: WithBuffers, function: str) -> None:
     ours, theirs = FUNCTIONS[function]
     generator = torch.Generator().manual_seed(1)
-    reference = copy.deepcopy(_PROTOTYPE)
+    reference = Original(torch.nn.Module())
     reference.module = copy.deepcopy(model)
     vars(reference).update(theirs)
     with AveragedModel(model, name=name, client=client, **ours) as averaged:
@@ -81,10 +77,6 @@ def test_a_copy_is_of_torch_s_class_and_goes_on(client: Any, name: str, model: W
         assert_close(dict(one.named_parameters()), dict(reference.named_parameters()))
 
 
-@pytest.mark.skipif(
-    not hasattr(swa_utils, "get_ema_avg_fn"),
-    reason="the AveragedModel of this torch makes its function when it is constructed",
-)
 def test_a_stored_average_is_read_where_the_class_has_been_replaced(
     client: Any, name: str, model: WithBuffers, monkeypatch: Any
 ) -> None:
@@ -133,7 +125,6 @@ def test_an_average_that_began_with_averaged_buffers_goes_on_with_them(
         assert averaged.report.startswith("ema: 8 averaged, 1 copied")
 
 
-@pytest.mark.skipif(not CAN_COMPILE, reason="this torch has no compile")
 @pytest.mark.parametrize(("kind", "update"), [(AveragedModel, "update_parameters"), (ModelEmaV3, "update")])
 def test_an_average_may_be_compiled(
     client: Any, name: str, model: WithBuffers, kind: Callable[..., Any], update: str
@@ -175,7 +166,6 @@ READS: dict[str, tuple[type, Callable[..., torch.Tensor]]] = {
 }
 
 
-@pytest.mark.skipif(not CAN_COMPILE, reason="this torch has no compile")
 @pytest.mark.parametrize("way", READS)
 @pytest.mark.long
 @pytest.mark.quick("a call", "its module", "its state")
@@ -193,8 +183,7 @@ def test_a_compiled_step_may_read_the_average(client: Any, name: str, model: Wit
 
 def test_a_warning_names_the_line_of_the_program(own_daemon: Any, name: str, model: WithBuffers) -> None:
     """Also where functions of PyTorch lie in between, as they do around what torch.compile is to leave alone."""
-    if hasattr(torch, "compile"):
-        importlib.import_module("torch._dynamo")
+    importlib.import_module("torch._dynamo")
     held = in_time(lambda: ModelEMA(model, name=name, url=own_daemon.url, timeout=0.5))
     own_daemon.kill()
     with pytest.warns(RuntimeWarning, match="emad:") as told:

@@ -12,8 +12,6 @@ import torchscript
 import zoo
 from models import assert_same
 
-pytestmark = pytest.mark.skipif(not hasattr(torch, "compile"), reason="the original needs PyTorch 2")
-
 EARLY = {"update_after_step": 3, "update_every": 2}
 SETTINGS = {
     "defaults": EARLY,

@@ -157,7 +157,6 @@ PAIRS = {
 }
 
 
-@pytest.mark.skipif(not hasattr(torch, "_foreach_lerp_"), reason="before PyTorch 2.1 the originals compute otherwise")
 @pytest.mark.long
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float32], ids=str)
 @pytest.mark.parametrize("kind", PAIRS)

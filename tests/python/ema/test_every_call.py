@@ -17,8 +17,6 @@ from models import change
 from test_random_scripts import CLASSES, floats_of, frozen_heap, through_a_file
 from torch.optim import swa_utils
 
-pytestmark = pytest.mark.skipif(not hasattr(swa_utils, "get_ema_avg_fn"), reason="the originals need PyTorch 2")
-
 INPUTS = torch.arange(12.0).view(4, 3)
 
 

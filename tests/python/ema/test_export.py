@@ -42,18 +42,11 @@ def check_exports(client, name, case, way, run):
                 torch.testing.assert_close(run(exported), case.module(original, model)(X).detach())
 
 
-@pytest.mark.skipif(
-    not hasattr(getattr(torch, "compiler", None), "is_dynamo_compiling"), reason="this PyTorch has no non-strict export"
-)
 @pytest.mark.parametrize(
     "way", [pytest.param(way, marks=() if way in ("itself", "hidden") else pytest.mark.long) for way in WAYS]
 )
 @pytest.mark.parametrize("case", WITH_MODULES, ids=lambda case: case.name)
 def test_an_export_has_the_latest_ema(client, name, case, way):
-    if (way == "hidden" or (way, case.name) == ("itself", "EMA")) and torch.__version__ < "2.4":
-        pytest.skip(
-            "this PyTorch exports no call of a module that is not a child; help(emad.torch) says what to export instead"
-        )
     check_exports(client, name, case, way, lambda module: torch.export.export(module, (X,), strict=False).module()(X))
 
 

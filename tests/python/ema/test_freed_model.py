@@ -84,8 +84,6 @@ def delete_model(job):
 
 def delete_optimizer(job):
     del job.optimizer
-    if torch.__version__ < (2, 0):  # it has no hooks, and its wrapped step() is a cycle
-        gc.collect()
 
 
 def check_same(found, wanted):
@@ -105,7 +103,6 @@ def all_cases():
                 yield pytest.param(kind, case, marks=[pytest.mark.long] * (row != column), id=f"{kind}-{case}")
 
 
-@pytest.mark.skipif(torch.__version__ < (2, 1), reason="this PyTorch has no untyped storages")
 @pytest.mark.parametrize("when", ["open", "read", "closed"])
 @pytest.mark.parametrize(("kind", "case"), list(all_cases()))
 def test_a_deleted_model_is_freed_and_its_ema_stays_whole(client, name, tmp_path, no_collector, kind, case, when):
@@ -233,7 +230,6 @@ def evaluate(client, name, run, is_original, freed):
     return [*seen, [str(one.message).replace(ema.name, "").replace(name, "") for one in heard]]
 
 
-@pytest.mark.skipif(torch.__version__ < (2, 1), reason="this PyTorch has no untyped storages")
 @pytest.mark.parametrize("is_original", [False, pytest.param(True, marks=pytest.mark.long)], ids=["own", "original"])
 @pytest.mark.parametrize("run", ["same", "new", "unnamed"])
 def test_a_job_that_only_evaluates_frees_its_model(client, name, no_collector, run, is_original):
@@ -252,7 +248,6 @@ def test_a_tensor_that_a_resume_has_added_outlives_the_model(client, name):
         assert torch.equal(ema.ema.first[0].weight, wanted)
 
 
-@pytest.mark.skipif(torch.__version__ < (2, 1), reason="this PyTorch has no untyped storages")
 @pytest.mark.parametrize("kind", ["ModelEMA", "AveragedModel", "ModelEmaV3"])
 def test_each_model_of_one_ema_is_freed(client, name, no_collector, kind):
     job, alive = (Job(kind, Net, HALF, (), client=client, name=f"{name}/{one}") for one in ("freed", "alive"))
@@ -386,7 +381,6 @@ class Collecting(nn.Module):
 
 @pytest.mark.long
 @pytest.mark.quick("inference")
-@pytest.mark.skipif(torch.__version__ < (2, 4), reason="this PyTorch has not all of these ways")
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 @pytest.mark.parametrize("way", TRACES)
 def test_the_model_may_be_collected_while_pytorch_traces_another(client, name, no_collector, way):

@@ -14,9 +14,6 @@ from conftest import chance
 from stage_memory import replace_in_stages, watches_pages
 from torch.optim import swa_utils
 
-if not hasattr(swa_utils, "get_ema_multi_avg_fn"):
-    pytest.skip("the oracle needs PyTorch 2.1", allow_module_level=True)
-
 DECAY = 0.9
 AVERAGE = {"multi_avg_fn": swa_utils.get_ema_multi_avg_fn(DECAY), "use_buffers": True}
 

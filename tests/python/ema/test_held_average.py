@@ -15,7 +15,6 @@ import emad.torch
 import pytest
 import torch
 import torchscript
-from dynamo import CAN_COMPILE
 from torch import nn
 from torch.optim import swa_utils
 
@@ -77,11 +76,10 @@ READS = {
     "a copy": lambda held, x: copy.deepcopy(held).cells.weight_hh_l0,
     "a trace": lambda held, x: torchscript.trace(held.eval(), x)(x),
 }
-if hasattr(torch, "func"):  # not in Debian's
-    READS["a script"] = lambda held, x: torchscript.script(held.eval())(x)
-    READS["a functional call"] = lambda held, x: torch.func.functional_call(
-        held.eval(), dict(held.named_parameters()), (x,)
-    )
+READS["a script"] = lambda held, x: torchscript.script(held.eval())(x)
+READS["a functional call"] = lambda held, x: torch.func.functional_call(
+    held.eval(), dict(held.named_parameters()), (x,)
+)
 
 
 @pytest.mark.parametrize("way", [pytest.param(way, marks=[pytest.mark.long] * (way == "a script")) for way in READS])
@@ -242,7 +240,6 @@ def test_a_training_with_a_teacher_goes_on_without_the_daemon(own_daemon: Any, n
             assert kind.take(ema) is held
 
 
-@pytest.mark.skipif(not CAN_COMPILE, reason="this torch has no compile")
 @pytest.mark.long
 def test_a_held_module_may_be_compiled(client: Any, name: str, kind: Kind) -> None:
     model, x = nn.Sequential(nn.Linear(3, 3), nn.ReLU()), torch.randn(2, 3)

@@ -59,7 +59,7 @@ def tracing(place=None):
         return on_line
 
     before = sys.gettrace()
-    gc.disable()  # the garbage of earlier trials is not of this call, and CPython 3.11 crashes if its finalizers end the tracing
+    gc.disable()  # the garbage of earlier trials is not of this call
     sys.settrace(lambda frame, *_: on_line if frame.f_code.co_filename.startswith(traced) else None)
     try:
         yield stacks

@@ -13,7 +13,6 @@ import emad.torch
 import pytest
 import torch
 import torchscript
-from dynamo import CAN_COMPILE
 from torch import nn
 from torch.optim import swa_utils
 
@@ -98,10 +97,8 @@ KEPT: dict[str, tuple[Callable[[Any], Any], Callable[[Any], Any], bool]] = {
     "state_dict of a layer": (lambda module: module[0].state_dict(), copy.deepcopy, True),
     "shared memory": (lambda module: module.share_memory()[0].bias, torch.clone, True),
 }
-if hasattr(torch, "func"):
-    KEPT["torch.func"] = lambda module: module, lambda kept: torch.func.grad(lambda x: kept(x).sum())(X), False
-if hasattr(torch.Tensor, "_use_count"):
-    KEPT["trace"] = lambda module: torchscript.trace(module, X), lambda kept: kept(X), True
+KEPT["torch.func"] = lambda module: module, lambda kept: torch.func.grad(lambda x: kept(x).sum())(X), False
+KEPT["trace"] = lambda module: torchscript.trace(module, X), lambda kept: kept(X), True
 
 
 @pytest.mark.parametrize("way", KEPT)
@@ -110,11 +107,10 @@ def test_what_a_script_keeps_is_never_stale_and_only_an_alias_costs_a_copy_per_u
     kept = pair.both(keep)
     for _ in range(2):
         pair.train()
-        assert pair.is_refreshed == is_eager or not hasattr(torch._C, "_storage_Use_Count")
+        assert pair.is_refreshed == is_eager
         torch.testing.assert_close(*map(use, kept), atol=1e-4, rtol=1e-4)
 
 
-@pytest.mark.skipif(not hasattr(torch, "func"), reason="this torch has no torch.func")
 def test_a_state_dict_can_be_taken_inside_a_transform(pair: Pair) -> None:
     def gradient(ema):
         return torch.func.grad(lambda x: torch.func.functional_call(ema, ema.state_dict(), (x,)).sum())(X)
@@ -123,7 +119,6 @@ def test_a_state_dict_can_be_taken_inside_a_transform(pair: Pair) -> None:
     torch.testing.assert_close(gradient(pair.ours), gradient(pair.theirs))
 
 
-@pytest.mark.skipif(not hasattr(torch._C, "_storage_Use_Count"), reason="a search for aliases is not always due")
 def test_updates_are_cheap_again_once_the_alias_is_gone(pair: Pair) -> None:
     kept = pair.ours.module[0].weight.data
     pair.train()
@@ -154,7 +149,6 @@ def test_a_tensor_has_its_own_class_whenever_it_is_got_or_used(pair: Pair) -> No
 
 
 @pytest.mark.long
-@pytest.mark.skipif(not CAN_COMPILE, reason="this torch has no compile")
 @pytest.mark.parametrize("way", ["argument", "closure", "layer"])
 @pytest.mark.parametrize("is_stale_at_first", [False, True])
 def test_compiled_code_gets_the_current_ema(pair: Pair, way: str, is_stale_at_first: bool) -> None:

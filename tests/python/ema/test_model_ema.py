@@ -12,7 +12,6 @@ import weakref
 import pytest
 import torch
 from conftest import DaemonProcess
-from dynamo import CAN_COMPILE
 from models import InProcess, WithBuffers, assert_same, train_step
 
 import emad.torch
@@ -340,8 +339,6 @@ def test_a_wrapped_model_has_the_average_of_the_model_inside(client, name, model
         "compile": lambda inner: torch.compile(inner, backend="eager"),
         "nested": lambda inner: torch.nn.DataParallel(torch.compile(inner, backend="eager")),
     }[wrap]
-    if wrap != "DataParallel" and not CAN_COMPILE:
-        pytest.skip("this torch has no compile")
     outer = wrapped(model)
     with ModelEMA(outer, name=name, client=client) as ema:
         assert type(ema.ema) is WithBuffers

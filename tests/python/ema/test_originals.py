@@ -23,8 +23,6 @@ def karras_class() -> Any:
 
 
 def torch_class() -> Any:
-    if not hasattr(swa_utils, "get_ema_avg_fn"):
-        pytest.skip(f"the class of torch {torch.__version__} takes less")
     return swa_utils.AveragedModel
 
 

@@ -26,7 +26,6 @@ from torch.optim import swa_utils
 
 pytestmark = [
     pytest.mark.sweep,
-    pytest.mark.skipif(not hasattr(swa_utils, "get_ema_avg_fn"), reason="the originals need PyTorch 2"),
 ]
 
 SCRIPTS_PER_CLASS = 400

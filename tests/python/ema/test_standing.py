@@ -20,9 +20,8 @@ def other(model):
 
 
 def exchange(model):
-    """Puts another parameter into the same Python object, which some earlier versions of PyTorch cannot."""
-    if hasattr(torch.utils, "swap_tensors"):
-        torch.utils.swap_tensors(model[0].weight, Parameter(other(model)))
+    """Puts another parameter into the same Python object."""
+    torch.utils.swap_tensors(model[0].weight, Parameter(other(model)))
 
 
 CHANGES = {

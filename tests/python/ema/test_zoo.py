@@ -14,8 +14,6 @@ import zoo
 from models import InProcess
 from torch.optim import swa_utils
 
-pytestmark = pytest.mark.skipif(not hasattr(swa_utils, "get_ema_avg_fn"), reason="the originals need PyTorch 2")
-
 
 def loaded(kind, state):
     model = zoo.build(kind, seed=1)
@@ -122,7 +120,7 @@ class Diffusers(TorchEma):
         ema.step(model.parameters())
 
 
-AVERAGE = {"multi_avg_fn": swa_utils.get_ema_multi_avg_fn(0.8)} if hasattr(swa_utils, "get_ema_multi_avg_fn") else {}
+AVERAGE = {"multi_avg_fn": swa_utils.get_ema_multi_avg_fn(0.8)}
 CASES = {
     "ModelEMA": Yolo("ModelEMA", lambda: InProcess, decay=0.9, tau=2),
     "AveragedModel": Torch("AveragedModel", lambda: swa_utils.AveragedModel, **AVERAGE),

@@ -83,8 +83,6 @@ def train_and_compare(training, original, steps):
 @pytest.mark.filterwarnings("error::emad.EmadWarning")
 def test_every_class_equals_its_original_while_the_daemon_is_stopped_at_random(own_daemon):
     """Each training has a thread of its own, so that all of them meet every stall. The options are the defaults."""
-    if not hasattr(swa_utils, "get_ema_multi_avg_fn"):
-        pytest.skip("this PyTorch has no EMA")
     drawn, pairs = chance(), []
     for kind in KINDS:
         for gives_optimizer in (True, False):
@@ -288,7 +286,6 @@ ema.close()
 
 @pytest.mark.long
 @need_gloo
-@pytest.mark.skipif(torch.__version__ < (2, 6), reason="this PyTorch has no fully_shard")
 @pytest.mark.parametrize("layout", ["replicas", "shards", "nodes"])
 def test_a_teacher_and_a_changing_count_on_several_ranks_outlive_a_daemon_that_hangs(tmp_path, layout):
     with running_nodes(tmp_path) as nodes:

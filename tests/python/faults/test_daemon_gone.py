@@ -8,7 +8,7 @@ import pytest
 import torch
 from conftest import WAIT_SECONDS
 from ema_classes import KINDS, Training, plain
-from ranks import need_fsdp2, need_gloo, run_ranks
+from ranks import need_gloo, run_ranks
 
 pytestmark = pytest.mark.filterwarnings("ignore::emad.DaemonWarning", "ignore::emad.ResumeWarning")
 
@@ -172,7 +172,7 @@ dist.barrier()
 @need_gloo
 @pytest.mark.long
 @pytest.mark.parametrize(("reach", "updates"), [("checkpoint", 5), ("nothing", 1)])
-@pytest.mark.parametrize("layout", ["replicas", pytest.param("shards", marks=need_fsdp2)])
+@pytest.mark.parametrize("layout", ["replicas", "shards"])
 def test_all_ranks_save_the_same_step_and_resume(own_daemon, tmp_path, layout, reach, updates):
     job = ["-c", "import torch.distributed.fsdp" + RANKS, layout, reach]
     run_ranks(own_daemon, [*job, str(own_daemon.process.pid), str(tmp_path / "saved")])

@@ -18,7 +18,7 @@ from conftest import SUPPORT, WAIT_SECONDS, chance, sampled, stand_still, wait_g
 from life_cycle_checks import wait_until
 from outage_job import READ_EVERY, STEPS, Disturber
 from ports import free_port
-from ranks import all_said, need_fsdp2, need_gloo
+from ranks import all_said, need_gloo
 from test_host_faults import grouped  # noqa: F401
 from test_own_daemon import STATE, home, pytestmark  # noqa: F401
 from warm_python import warm_python
@@ -66,7 +66,7 @@ def check_rounds(user, loop, pause):
         pytest.param("arrays", LONG_PAUSE, marks=LONG),
         pytest.param("plain", LONG_PAUSE, marks=LONG),
         pytest.param("replicas", LONG_PAUSE, marks=[LONG, need_gloo]),
-        pytest.param("shards", LONG_PAUSE, marks=[LONG, need_gloo, need_fsdp2]),
+        pytest.param("shards", LONG_PAUSE, marks=[LONG, need_gloo]),
     ],
 )
 def test_a_disturbed_job_has_the_ema_of_an_undisturbed_one(user, loop, pause):

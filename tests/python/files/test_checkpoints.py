@@ -131,11 +131,10 @@ def test_the_average_of_a_checkpoint_is_found(kind, tmp_path):
     """With the count, the step and the schedule if they are stored, and no others."""
     checkpoint, tensors, updates, step, schedule = CHECKPOINTS[kind]
     torch.save({"optimizer": {"state": {}}, **checkpoint}, tmp_path / "last.pt")
-    is_old = not emad._files.pickles.torch_takes_unpickler()
-    loaded = emad.migrate.load(tmp_path / "last.pt", trust=is_old)
+    loaded = emad.migrate.load(tmp_path / "last.pt")
     assert_same(loaded.tensors, tensors)
     assert (loaded.updates, loaded.step, loaded.schedule) == (updates, step, schedule)
-    assert_same(emad.migrate.load(tmp_path / "last.pt", trust=is_old, mmap=True).tensors, tensors)
+    assert_same(emad.migrate.load(tmp_path / "last.pt", mmap=True).tensors, tensors)
 
 
 # Plain pickles, as NVIDIA's `torch_utils.persistence` makes them: the module, its source code, and its attributes

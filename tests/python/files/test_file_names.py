@@ -43,9 +43,7 @@ def test_a_file_of_torch_save_opens_as_one(ema: ModelEMA, client: Any, tmp_path:
     found = torch.load(path, weights_only=True)
     assert found.keys() == expected.keys()
     assert all(torch.equal(found[key], value) for key, value in expected.items())
-    storages = [
-        getattr(tensor, "untyped_storage", tensor.storage)() for tensor in found.values()
-    ]  # PyTorch 1.13 has typed ones
+    storages = [tensor.untyped_storage() for tensor in found.values()]
     assert len({storage.data_ptr() for storage in storages}) == len(found)
     assert exported.bytes == path.stat().st_size and os.listdir(tmp_path) == [called]
     torch.nn.Sequential(torch.nn.Linear(3, 2), torch.nn.BatchNorm1d(2)).load_state_dict(found)

@@ -30,8 +30,6 @@ def assert_loads(path, state, **options):
 def test_every_pickle_protocol_is_imported_and_merged(tmp_path, protocol, is_zip):
     state = network().state_dict()
     torch.save({"model_ema": state}, tmp_path / "a.pt", pickle_protocol=protocol, _use_new_zipfile_serialization=is_zip)
-    if not emad._files.pickles.torch_takes_unpickler():
-        pytest.skip("this PyTorch reads only protocol 2 safely")
     assert_loads(tmp_path / "a.pt", state)
     if protocol > 1 or is_zip:
         emad.merge([tmp_path / "a.pt"] * 2, tmp_path / "merged.pt")
@@ -73,7 +71,6 @@ class OfTpu:
         return torch._utils._rebuild_device_tensor_from_cpu_tensor, (self.tensor, self.tensor.dtype, "xla:0", False)
 
 
-@pytest.mark.skipif(not hasattr(torch._utils, "_rebuild_device_tensor_from_cpu_tensor"), reason="an older PyTorch")
 def test_tensors_of_a_tpu_are_loaded_to_the_cpu(tmp_path):
     state = network().state_dict()
     torch.save({key: OfTpu(value) for key, value in state.items()}, tmp_path / "a.pt")

@@ -8,7 +8,6 @@ import emad.migrate
 import pytest
 import torch
 from test_merge_torch import assert_mean, in_own_directory, load, network, save  # noqa: F401
-from test_pickles import needs_unpickler
 from torch import nn
 
 Pair = collections.namedtuple("Pair", "weights step")
@@ -39,7 +38,6 @@ def model_with(extra):
 
 
 @pytest.mark.long
-@needs_unpickler
 @pytest.mark.filterwarnings("error::emad.ResumeWarning")
 @pytest.mark.parametrize("is_whole", [False, True])
 @pytest.mark.parametrize("ways", ["compile", "trace", "trace compile"])
@@ -76,7 +74,6 @@ def test_weights_that_cannot_be_averaged_are_named(kind):
         emad.merge(save([HIDDEN[kind]() for _ in range(2)]), "merged.pt")
 
 
-@needs_unpickler
 def test_import_refuses_a_submodule_that_it_cannot_read():
     with pytest.raises(emad.ArgumentError, match="'extra'"):
         emad.migrate.load(*save([HIDDEN["argument"]()]))

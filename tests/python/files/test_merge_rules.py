@@ -9,7 +9,6 @@ import torch
 from test_merge_torch import in_own_directory, load  # noqa: F401
 
 safetensors = pytest.importorskip("safetensors.torch")
-pytestmark = pytest.mark.skipif(not hasattr(torch, "float8_e4m3fn"), reason="this PyTorch has no float8")
 
 FLOATS = ["float64", "float32", "float16", "bfloat16"]
 

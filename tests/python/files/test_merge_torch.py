@@ -25,7 +25,6 @@ import torchscript
 from conftest import WAIT_SECONDS
 from emad._files import tensor_means
 from emad._files.torch_files import map_safetensors
-from test_pickles import needs_unpickler
 
 USAGE, DATA, NO_INPUT, CANNOT_CREATE = 64, 65, 66, 73
 FORMATS = pytest.mark.parametrize("is_zip", [True, False], ids=["zip", "old-format"])
@@ -428,7 +427,6 @@ def test_master_weights_in_the_optimizer_are_warned_of():
         emad.merge(save([state] * 2), "merged.pt")
 
 
-@needs_unpickler
 def test_import_takes_a_file_with_an_enum_as_a_key():
     state = checkpoint(1)
     torch.testing.assert_close(emad.migrate.load(*save([state]), key="ema").tensors, state["ema"])

@@ -25,7 +25,6 @@ import emad.torch
 from emad.migrate import Loaded
 
 UPDATES = 7
-IS_OLD = not emad._files.pickles.torch_takes_unpickler()  # this PyTorch reads tensors alone without running a file
 
 
 def change(model):
@@ -208,7 +207,7 @@ def test_checkpoints_in_the_layouts_of_yolo_are_read(model, tmp_path):
         "optimizer": None,
     }  # as train.py of YOLOv5 and YOLOv7 writes it
     path = through_a_file(checkpoint, tmp_path)
-    for trust in {IS_OLD, True}:
+    for trust in (False, True):
         loaded = emad.migrate.load(path, trust=trust)
         assert (loaded.kind, loaded.updates, loaded.step) == ("yolo", UPDATES, None)
         assert loaded.schedule == "yolo:decay=0.9999,tau=2000"
@@ -233,7 +232,7 @@ def test_checkpoints_in_the_layouts_of_yolo_are_read(model, tmp_path):
 def test_a_stripped_yolo_checkpoint_is_read_without_its_count(model, tmp_path):
     """At its end a training puts the average into 'model' and forgets the count."""
     stripped = {"epoch": -1, "model": copy.deepcopy(model), "ema": None, "updates": None, "optimizer": None}
-    loaded = emad.migrate.load(through_a_file(stripped, tmp_path), trust=IS_OLD)
+    loaded = emad.migrate.load(through_a_file(stripped, tmp_path))
     assert (loaded.kind, loaded.updates) == ("yolo", None)
     assert_same(loaded.tensors, model.state_dict())
 
@@ -250,7 +249,7 @@ def test_a_checkpoint_of_timm_is_read_with_its_schedule(model, tmp_path):
         "state_dict_ema": model.state_dict(),
         "metric": 1.0,
     }  # of timm 1.0, CheckpointSaver
-    loaded = emad.migrate.load(through_a_file(checkpoint, tmp_path), trust=IS_OLD)
+    loaded = emad.migrate.load(through_a_file(checkpoint, tmp_path))
     assert (loaded.kind, loaded.updates, loaded.schedule) == ("timm", None, "timm:decay=0.9998,warmup=1")
     assert_same(loaded.tensors, model.state_dict())
     options.model_ema_warmup = False

@@ -25,11 +25,6 @@ from conftest import WAIT_SECONDS
 from models import WithBuffers, assert_same
 from warm_python import warm_python
 
-needs_unpickler = pytest.mark.skipif(
-    not emad._files.pickles.torch_takes_unpickler(),
-    reason=f"torch.load of PyTorch {torch.__version__} takes no other pickle module",
-)
-
 AVERAGE = WithBuffers().state_dict()
 
 
@@ -91,7 +86,7 @@ VALUES = {
 }
 
 
-@pytest.mark.parametrize("is_torch", [pytest.param(True, marks=needs_unpickler), False], ids=["torch.save", "pickle"])
+@pytest.mark.parametrize("is_torch", [True, False], ids=["torch.save", "pickle"])
 def test_what_lies_beside_the_average_is_no_obstacle(tmp_path, is_torch):
     path = tmp_path / "last.pt"
     for name, value in VALUES.items():
@@ -108,7 +103,6 @@ def test_what_lies_beside_the_average_is_no_obstacle(tmp_path, is_torch):
         assert_same(loaded.tensors, AVERAGE)
 
 
-@needs_unpickler
 def test_a_checkpoint_of_classes_that_are_gone_is_read(tmp_path, training, monkeypatch):
     """A model that was saved whole, a configuration and options of the training's own classes."""
     model = training("Net", WithBuffers)()
@@ -141,9 +135,6 @@ def test_weights_that_are_arrays_of_numpy_are_read(tmp_path, protocol):
         for dtype in DTYPES
         for order in "CF"
     }
-    arrays = {
-        name: value for name, value in arrays.items() if hasattr(torch, value.dtype.name)
-    }  # an old torch lacks some
     arrays |= {"empty": np.zeros((0, 3), np.float32), "scalar": np.array(7.5)}
     path = tmp_path / "model_final.pkl"
     path.write_bytes(pickle.dumps({"ema": arrays, "updates": 7, "__author__": "Detectron2 Model Zoo"}, protocol))
@@ -178,7 +169,7 @@ class Runs:
         return self.how, (self.path,)
 
 
-@pytest.mark.parametrize("is_torch", [pytest.param(True, marks=needs_unpickler), False], ids=["torch.save", "pickle"])
+@pytest.mark.parametrize("is_torch", [True, False], ids=["torch.save", "pickle"])
 def test_nothing_of_a_file_is_run(tmp_path, is_torch):
     content = {"model_ema": AVERAGE, "more": [Runs(os.mkdir, tmp_path / "ran"), Runs(eval, "1/0")]}
     path = tmp_path / "unsafe.pt"
@@ -200,14 +191,6 @@ def test_a_file_cannot_change_what_reads_the_next_one(tmp_path):
     assert torch._utils._rebuild_tensor_v2.__defaults__ == before
 
 
-@pytest.mark.skipif(emad._files.pickles.torch_takes_unpickler(), reason="this PyTorch reads them")
-def test_an_old_pytorch_runs_nothing_either(tmp_path):
-    torch.save({"model_ema": AVERAGE, "more": Runs(os.mkdir, tmp_path / "ran")}, tmp_path / "unsafe.pt")
-    with pytest.raises(emad.ArgumentError, match=r"more than tensors.*trust=True"):
-        emad.migrate.load(tmp_path / "unsafe.pt")
-    assert not (tmp_path / "ran").exists()
-
-
 def test_scripted_modules_need_trust(tmp_path):
     torchscript.script(torch.nn.Linear(2, 2)).save(tmp_path / "scripted.pt")
     with pytest.raises(emad.ArgumentError, match=r"scripted module.*trust=True"):
@@ -225,9 +208,6 @@ def test_a_clone_without_its_large_files_is_named(tmp_path):
 
 def test_a_checkpoint_in_parts_is_named_with_the_way_out(tmp_path):
     checkpoint = pytest.importorskip("torch.distributed.checkpoint")
-    pytest.importorskip(
-        "torch.distributed.checkpoint.format_utils", reason="this PyTorch makes no file of such a checkpoint"
-    )
     writer = checkpoint.FileSystemWriter(tmp_path / "my parts", per_thread_copy_ahead=0)  # needs no accelerator
     checkpoint.save({"model": AVERAGE, "ema": AVERAGE, "updates": 7}, storage_writer=writer)
     with pytest.raises(emad.ArgumentError, match="dcp_to_torch") as refused:

@@ -38,7 +38,6 @@ def test_extras_are_ignored_once_the_tensors_have_been_overwritten():
     assert state_metadata.attached(state_metadata.metadata_of(state), state.values()) is None
 
 
-@pytest.mark.skipif(not hasattr(torch.Tensor, "untyped_storage"), reason="this torch has no untyped_storage()")
 @pytest.mark.parametrize("first_row", [0, 2])
 def test_a_tensor_whose_storage_was_freed_is_an_error(first_row):
     tensor = VALUES.clone()[first_row:]

@@ -4,10 +4,10 @@ import importlib.util
 from pathlib import Path
 
 import pytest
-from ranks import need_dcp, need_gloo, run_ranks
+from ranks import need_gloo, run_ranks
 
 need_deepspeed = pytest.mark.skipif(importlib.util.find_spec("deepspeed") is None, reason="DeepSpeed is not installed")
-pytestmark = [need_gloo, need_dcp, need_deepspeed]
+pytestmark = [need_gloo, need_deepspeed]
 
 
 def test_each_stage_of_zero_and_each_shard_of_experts_has_the_right_ema(daemon, tmp_path):

@@ -144,7 +144,7 @@ def test_a_training_with_accelerate_is_killed_and_resumed(run_python, run, name,
         (lambda _: 1 / 0, False),
         (lambda config: (config, {}), False),
         (lambda config: warnings.warn("deprecated") or torch.nn.Linear(**config), False),
-        (lambda config: torch.nn.Linear(**config), hasattr(torch.device, "__enter__")),
+        (lambda config: torch.nn.Linear(**config), True),
     ],
     ids=["missing", "raises", "no module", "warns where that is an error", "builds"],
 )

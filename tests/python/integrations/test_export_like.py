@@ -11,7 +11,7 @@ from emad._files.weight_files import read_safetensors
 from emad._models.saved_as import Trace, rules_of, saved_as
 from nodes import running_nodes
 from peers import library
-from ranks import need_dcp, run_ranks
+from ranks import run_ranks
 from safetensors.torch import load_file, save_file
 
 USAGE = 64
@@ -78,7 +78,6 @@ torch.distributed.destroy_process_group()
 """
 
 
-@need_dcp
 def test_transformers_loads_the_average_of_two_nodes(run, name, tmp_path):
     kind = library("transformers").MixtralForCausalLM
     model = kind(kind.config_class(num_local_experts=4, **TEXT))

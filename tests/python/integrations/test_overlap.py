@@ -117,8 +117,6 @@ TRAININGS = {
 
 @pytest.mark.parametrize("kind", TRAININGS)
 def test_the_copy_overlaps_the_next_pass(daemon, name, tmp_path, kind):
-    if kind == "lightning-16-mixed" and not hasattr(torch.amp, "GradScaler"):
-        pytest.skip("this PyTorch has no scaler for the CPU")
     with copies_overlap():
         TRAININGS[kind]({"name": name, "url": daemon.url, "non_blocking": True}, tmp_path)
 

@@ -9,7 +9,6 @@ import re
 import shlex
 import shutil
 import subprocess
-from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
@@ -94,7 +93,6 @@ def test_without_a_daemon_the_node_stays_in_service(job: dict[str, str], tmp_pat
 
 
 @pytest.mark.long
-@pytest.mark.skipif(version("torch") < "2", reason="PyTorch 1's torchrun does not run with Python 3.11")
 def test_the_batch_script_starts_ranks_that_find_the_daemon(job: dict[str, str], tmp_path: Path) -> None:
     torchrun = tmp_path / "bin" / "torchrun"
     torchrun.write_text(f'#!/bin/sh\nexec {warm_python()} -m torch.distributed.run "$@"\n')

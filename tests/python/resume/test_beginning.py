@@ -19,11 +19,6 @@ from emad._models import optimizers
 from ports import free_port
 from users_script import HALF, Script, bring_back, reasons, said, same, whole
 
-TELLS_OF_STEPS = pytest.mark.skipif(
-    optimizers._register is None, reason="this PyTorch does not tell which optimizer makes a step"
-)
-
-
 # The newest snapshot
 
 
@@ -36,18 +31,6 @@ def test_an_average_goes_on_behind_the_snapshot_that_training_begins_with(client
     script.train(9, 12)
     assert same(script.end(), whole(client, name))
     assert reasons(caplog) == ["newest_weights"]
-
-
-def test_an_average_goes_on_where_pytorch_does_not_tell_of_steps(client, name, monkeypatch):
-    """PyTorch 1.13 does not tell of an optimizer's steps."""
-    monkeypatch.setattr(optimizers, "_register", None)
-    script = Script(client, name)
-    checkpoint = script.train(1, 8)
-    script.end()
-    script = Script(client, name, seed=1, checkpoint=checkpoint, gives=False, loads_late=True)
-    script.train(9, 12)
-    assert same(script.end(), whole(client, name))
-    assert not any(parameter._backward_hooks for parameter in script.model.parameters())
 
 
 @pytest.mark.parametrize("gives", [True, False])
@@ -279,7 +262,7 @@ def test_a_script_that_only_reads_the_average_does_not_replace_it(client, name):
     assert not same(script.average(), average)  # a training, which has an optimizer, begins anew
 
 
-@pytest.mark.parametrize("gives", [True, pytest.param(False, marks=TELLS_OF_STEPS)])
+@pytest.mark.parametrize("gives", [True, False])
 def test_an_average_of_a_function_of_one_s_own_goes_on_with_the_optimizer(client, name, caplog, gives):
     """With a function of one's own the function's result is pushed, not the weights."""
 

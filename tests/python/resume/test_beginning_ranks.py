@@ -1,7 +1,7 @@
 """Several processes begin a training under a name that has an average: all of them hear the same."""
 
 import pytest
-from ranks import need_dcp, need_gloo, run_ranks
+from ranks import need_gloo, run_ranks
 
 pytestmark = [need_gloo, pytest.mark.long]
 
@@ -132,7 +132,7 @@ dist.destroy_process_group()
 """
 
 
-@pytest.mark.parametrize("kind", ["copies", pytest.param("shards", marks=need_dcp)])
+@pytest.mark.parametrize("kind", ["copies", "shards"])
 def test_all_ranks_go_on_or_back_or_begin_anew(daemon, name, kind):
     run_ranks(daemon, ["-c", PROGRAM, name, kind])
 

@@ -11,7 +11,6 @@ from ema_classes import KINDS, Training, plain
 
 dcp = pytest.importorskip("torch.distributed.checkpoint")
 pytestmark = [
-    pytest.mark.skipif(torch.__version__ < (2, 5), reason="its checkpoints do not let a tensor say how it is stored"),
     pytest.mark.filterwarnings("ignore:.*torch.distributed is", "error::emad.EmadWarning"),
 ]
 OPTIONS = {"profiles": {"slow": "swa"}, "posthoc": 4}

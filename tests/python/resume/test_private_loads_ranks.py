@@ -2,7 +2,7 @@
 
 import pytest
 from nodes import HERE, running_nodes
-from ranks import need_fsdp2, need_gloo, run_ranks
+from ranks import need_gloo, run_ranks
 
 pytestmark = need_gloo
 
@@ -160,8 +160,8 @@ dist.destroy_process_group()
 
 LAYOUTS = [
     pytest.param("replicas", marks=pytest.mark.long),
-    pytest.param("shards", marks=need_fsdp2),
-    *(pytest.param(layout, marks=[need_fsdp2, pytest.mark.long]) for layout in ("mixed", "flat")),
+    "shards",
+    *(pytest.param(layout, marks=pytest.mark.long) for layout in ("mixed", "flat")),
 ]
 
 
@@ -177,7 +177,6 @@ def test_replicas_read_what_rank_0_alone_has_loaded(own_daemon, tmp_path):
     run_ranks(own_daemon, ["-c", JOB + RANK_0_LOADS, "net", "replicas", tmp_path, "1"])
 
 
-@need_fsdp2
 @pytest.mark.long
 def test_ranks_that_come_to_different_exchanges_raise(own_daemon, tmp_path):
     said = run_ranks(own_daemon, ["-c", JOB + OUT_OF_STEP, "net", "shards", tmp_path, "1"])

@@ -13,8 +13,6 @@ from emad._models import resemblance
 from test_zoo import CASES, Torch
 from torch.optim import swa_utils
 
-pytestmark = pytest.mark.skipif(not hasattr(swa_utils, "get_ema_avg_fn"), reason="the originals need PyTorch 2")
-
 CLASSES = {**CASES, "own function": Torch("AveragedModel", lambda: swa_utils.AveragedModel, avg_fn=own_function)}
 WAYS_OUT = "resume='must'.*resume='never'"
 

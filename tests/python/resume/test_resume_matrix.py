@@ -9,13 +9,11 @@ import importlib.util
 import tempfile
 
 import pytest
-import torch
 from conftest import IMPORT_PATH
 from ranks import need_gloo, run_ranks
 from resume_cases import ALL, AXES, Bench, pairwise, pairwise_by_chance
 
 PAIRWISE = pairwise(ALL)
-HAS_FSDP2 = importlib.util.find_spec("torch.distributed.checkpoint") is not None and hasattr(torch, "accelerator")
 
 PROGRAM = """
 import os, sys
@@ -52,8 +50,6 @@ def bench():
 @pytest.mark.parametrize("case", [marked(case) for case in ALL if case.topology == "single"])
 def test_one_process_resumes(bench, case):
     if case.way in ("dcp", "recipe", "recipe-name"):
-        if not HAS_FSDP2:
-            pytest.skip("this PyTorch saves no distributed checkpoint without a process group")
         importlib.import_module("torch.distributed.checkpoint.state_dict")
     bench.check(case)
 
@@ -63,17 +59,12 @@ def check_with_ranks(daemon, cases):
         run_ranks(daemon, ["-c", PROGRAM, IMPORT_PATH, directory, *map(str, cases)], seconds=900)
 
 
-needs_fsdp2 = pytest.mark.skipif(not HAS_FSDP2, reason="this PyTorch has no FSDP2")
-
-
 @need_gloo
-@needs_fsdp2
 def test_several_ranks_resume(daemon):
     check_with_ranks(daemon, [case for case in PAIRWISE if case.topology != "single"])
 
 
 @need_gloo
-@needs_fsdp2
 @pytest.mark.long
 @pytest.mark.parametrize("kind", AXES.kind)
 def test_several_ranks_resume_each_class(daemon, kind):

@@ -250,7 +250,6 @@ dist.barrier()
 
 
 @need_gloo
-@pytest.mark.skipif(not hasattr(torch, "accelerator"), reason="this PyTorch has no FSDP2")
 @pytest.mark.parametrize(("layout", "ahead"), [("fsdp2", 0), ("ddp", 1)])
 @pytest.mark.long
 @pytest.mark.quick("ddp-1")

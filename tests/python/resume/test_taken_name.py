@@ -11,7 +11,7 @@ from ema_classes import KINDS as CLASSES
 from ema_classes import Training, plain
 from emad._ema.resume import names
 from nodes import running_nodes
-from ranks import need_fsdp2, need_gloo, run_ranks
+from ranks import need_gloo, run_ranks
 
 PROGRAM = """
 import sys, warnings
@@ -86,7 +86,7 @@ dist.barrier()
 dist.destroy_process_group()
 """
 
-KINDS = ["copies", pytest.param("shards", marks=need_fsdp2), pytest.param("flat", marks=need_fsdp2)]
+KINDS = ["copies", "shards", "flat"]
 
 
 @need_gloo

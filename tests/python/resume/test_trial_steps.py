@@ -7,7 +7,6 @@ import torch
 from ema_classes import KINDS, Training
 
 pytestmark = [
-    pytest.mark.skipif(not hasattr(torch, "compile"), reason="PyTorch 1.13 does not say when a step has ended"),
     pytest.mark.filterwarnings("error::emad.EmadWarning", "ignore:.*no optimizer state was loaded"),
 ]
 

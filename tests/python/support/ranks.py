@@ -1,6 +1,5 @@
 """Processes that train together, as torchrun starts them."""
 
-import importlib.util
 import os
 import subprocess
 
@@ -14,14 +13,6 @@ need_gloo = pytest.mark.skipif(
     not torch.distributed.is_available() or not getattr(torch.distributed, "is_gloo_available", lambda: True)(),
     reason="this torch has no gloo",
 )
-
-
-need_dcp = pytest.mark.skipif(
-    importlib.util.find_spec("torch.distributed.checkpoint") is None, reason="this torch saves no sharded models"
-)
-
-
-need_fsdp2 = pytest.mark.skipif(torch.__version__ < (2, 6), reason="this torch has no public fully_shard()")
 
 
 def output_of(process, seconds):

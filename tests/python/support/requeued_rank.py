@@ -14,17 +14,15 @@ from pathlib import Path
 
 import emad.torch
 import torch
+import torch._dynamo
 import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
+import torch.distributed.checkpoint._fsspec_filesystem
 from emad._ema import copy_scores
 from torch import nn
-
-with contextlib.suppress(ImportError):  # imported here once, and not by each rank
-    import torch._dynamo
-    import torch.distributed.checkpoint as dcp
-    import torch.distributed.checkpoint._fsspec_filesystem
-    from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
-    from torch.distributed.fsdp import fully_shard
-    from torch.distributed.tensor import init_device_mesh
+from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import init_device_mesh
 
 NAME = "run/net"
 

@@ -41,10 +41,9 @@ class Case(NamedTuple):
 
     @property
     def is_complete(self):
-        """Whether the checkpoint has the whole EMA. An older torch.distributed.checkpoint drops a module's profiles."""
+        """Whether the checkpoint has the whole EMA."""
         if self.way in ("dcp", "recipe"):
-            is_module = self.kind in ("AveragedModel", "ModelEmaV3", "EMA") and not self.is_sharded
-            return self.profiles == 1 or not is_module or torch.__version__ >= (2, 5)
+            return True
         if self.way == "assignment":
             return self.profiles == 1 and (
                 self.dtype == "float32" or (self.kind == "ExponentialMovingAverage" and not self.is_sharded)
@@ -226,7 +225,7 @@ def through_file(state):
     file = io.BytesIO()
     torch.save(state, file)
     file.seek(0)
-    return torch.load(file, weights_only=True) if hasattr(torch, "compile") else torch.load(file)
+    return torch.load(file, weights_only=True)
 
 
 def barrier():

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import ctypes
 import itertools
 import logging
@@ -14,6 +13,7 @@ from typing import Any, NamedTuple
 
 import emad.torch
 import torch
+import torch._dynamo  # PyTorch imports it for the first sharded tensor, which takes most of a rank's time
 import torch.distributed as dist
 from emad._base.restarts import without_waiting
 from emad._ema.resume.actions import Actions
@@ -21,10 +21,7 @@ from emad._group.new_layout import _Carrier
 from emad._group.shards import Plan
 from gloo_workers import use_one_worker
 from torch import nn
-
-with contextlib.suppress(ImportError):  # imported here once, and not by each rank
-    import torch._dynamo  # PyTorch imports it for the first sharded tensor, which takes most of a rank's time
-    from torch.distributed.tensor import DTensor, Shard, init_device_mesh
+from torch.distributed.tensor import DTensor, Shard, init_device_mesh
 
 NEW_NETWORK = 0x40000000  # CLONE_NEWNET of sched.h
 ROWS, COLUMNS = 600, 4000

@@ -127,8 +127,7 @@ if __name__ == "__main__":
     has_succeeded = False
     atexit.register(leave)  # what is registered first is called last
     for module in MODULES:
-        with contextlib.suppress(ImportError):  # an old PyTorch has fewer
-            importlib.import_module(module)
+        importlib.import_module(module)
     importlib.import_module("gloo_workers").use_one_worker()
     gc.freeze()  # else each program looks through all of it when it ends
     arguments = next_program(socket.socket(fileno=int(sys.argv[1])))

@@ -154,8 +154,6 @@ def check_resume(job, uninterrupted, resumed, folder, is_distributed):
     state = job.ema.state_dict()
     if is_distributed:
         checkpoints = pytest.importorskip("torch.distributed.checkpoint")
-        if torch.__version__ < (2, 4):
-            pytest.skip("this PyTorch loads only tensors into a state")
         checkpoints.save({"ema": state}, checkpoint_id=folder / "checkpoint")
         loaded = {"ema": resumed.ema.state_dict()}
         checkpoints.load(loaded, checkpoint_id=folder / "checkpoint")

@@ -5,7 +5,6 @@ import warnings
 
 import pytest
 import torch
-from dynamo import CAN_COMPILE
 from torch import nn
 
 
@@ -128,7 +127,7 @@ def meta_initialized():
 
 
 def with_compiled_layer():
-    return nn.Sequential(linear(), torch.compile(linear(), backend="eager") if CAN_COMPILE else linear())
+    return nn.Sequential(linear(), torch.compile(linear(), backend="eager"))
 
 
 def shared_layer():
@@ -172,8 +171,6 @@ class InFloat8(nn.Module):
 
     def __init__(self):
         super().__init__()
-        if torch.__version__ < "2.4":
-            pytest.skip("this PyTorch cannot compare float8")
         self.base, self.adapter = nn.Parameter(torch.randn(8, 8).to(torch.float8_e4m3fn), requires_grad=False), linear()
         self.register_buffer("scale", torch.ones(8).to(torch.float8_e5m2))
 

@@ -11,8 +11,6 @@ from torch.optim import swa_utils
 
 from .. import _library
 
-IS_OLD_TORCH = not hasattr(swa_utils, "get_ema_avg_fn")  # PyTorch 1.13
-
 # These schedules use the same arithmetic as torch's functions, so the results are bit-identical on the CPU.
 _TORCH_FACTORIES = {
     "get_ema_avg_fn": "averaged-model:form=mul-add,decay={decay!r}",
@@ -62,16 +60,10 @@ def function_of(schedule: str) -> Any:
     found = re.fullmatch(r"(swa)|averaged-model(?::decay=([^,]+))?", _library.schedule(schedule.partition(";")[0]))
     if found is None or ";" in schedule:
         return schedule
-    return (
-        None
-        if found[1]
-        else _Picklable(ema_avg_fn if IS_OLD_TORCH else swa_utils.get_ema_avg_fn, float(found[2] or 0.999))
-    )
+    return None if found[1] else _Picklable(swa_utils.get_ema_avg_fn, float(found[2] or 0.999))
 
 
-def ema_avg_fn(decay: float) -> Callable[..., Any]:
-    """Replaces get_ema_avg_fn(), which PyTorch 1.13 lacks. Do not move or rename it, because pickles refer to it."""
-    return lambda average, weight, _count: decay * average + (1 - decay) * weight
+ema_avg_fn = swa_utils.get_ema_avg_fn  # Pickles of earlier releases refer to this name.
 
 
 class _Picklable:

@@ -1,4 +1,4 @@
-"""Re-exports the averaging function that older pickles of AveragedModel from PyTorch 1.13 refer to."""
+"""Re-exports the averaging function that older pickles of AveragedModel refer to."""
 
 from .._adapters.averaging_functions import ema_avg_fn
 

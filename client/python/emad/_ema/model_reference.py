@@ -88,11 +88,7 @@ def has_own_state(module: torch.nn.Module) -> bool:
 
 
 def call_when_freed(watched: object, call: Callable[[], None]) -> Callable[[], object]:
-    """Calls `call` when `watched` is freed. Returns a function that cancels this.
-
-    It uses weakref.finalize, because Python before 3.12 may crash if it collects a weakref.ref with a callback while
-    the referent is being freed.
-    """
+    """Calls `call` when `watched` is freed. Returns a function that cancels this."""
     finalizer = weakref.finalize(watched, call)
     finalizer.atexit = False
     return finalizer.detach
@@ -108,7 +104,7 @@ def call_at_next_collection(call: Callable[[], None]) -> None:
 def is_traced() -> bool:
     """Whether PyTorch would record or transform this thread's operations on tensors."""
     checks = "_is_tracing", "_len_torch_dispatch_stack", "_are_functorch_transforms_active"
-    return is_compiling() or any(getattr(torch._C, name, bool)() for name in checks)  # noqa: SLF001  # no public API
+    return is_compiling() or any(getattr(torch._C, name)() for name in checks)  # noqa: SLF001  # no public API
 
 
 def stand_in_for(module: torch.nn.Module, averaged: Collection[int], known: Mapping[int, Any]) -> torch.nn.Module:

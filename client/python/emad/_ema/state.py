@@ -14,20 +14,11 @@ from collections.abc import Iterable, Mapping, MutableMapping
 from dataclasses import asdict, dataclass, field, fields, replace
 from typing import Any, NamedTuple
 
-import torch
-
 from .._files.state_metadata import UNLISTED, attach, attached, metadata_of, unlisted_in
 from .._models.loading import with_values
 from .._models.modules import canonical_name, is_extra
-from .._warn import UsageWarning, warn
 
 KEY = "emad"
-
-LOADS_ONLY_TENSORS = torch.__version__.startswith("2.3.")
-"""Whether torch.distributed.checkpoint.load() fills only the tensors of a plain dict, and no numbers or strings."""
-# The `_metadata` key under which store() records a fingerprint of the state dict's tensors, on PyTorch 2.3 only. If the
-# tensors no longer match it, a checkpoint was probably loaded into them in place, without its update count.
-_TEMPLATE = "emad.template"
 
 Values = Mapping[str, Any]
 
@@ -191,9 +182,6 @@ def store(layout: MutableMapping[str, Any], carrier: Any, state: State, tensors:
     With several profiles, the extras go into `layout["emad"]`. With one profile, they go into `carrier._metadata`,
     along with a fingerprint of `tensors`. `carrier` is an OrderedDict: either `layout` itself or one inside it.
     """
-    if LOADS_ONLY_TENSORS:
-        tensors = list(tensors)
-        attach(carrier, {}, tensors, _TEMPLATE)
     if state.others:
         layout[KEY] = extras_of(state)
     else:
@@ -202,13 +190,4 @@ def store(layout: MutableMapping[str, Any], carrier: Any, state: State, tensors:
 
 def stored(layout: Mapping[str, Any], carrier: Any, tensors: Iterable[Any]) -> Mapping[str, Any] | None:
     """Returns the extras that store() has added to a state dict, or None."""
-    if LOADS_ONLY_TENSORS and (template := metadata_of(carrier, _TEMPLATE)):
-        tensors = list(tensors)
-        if attached(template, tensors) is None:
-            warn(
-                "the EMA's update count may be wrong, because this state's tensors were changed in place "
-                "(torch.distributed.checkpoint does so in PyTorch 2.3). Pass the EMA itself instead of its "
-                "state_dict(), as in dcp.save({'ema': ema}, ...) and dcp.load({'ema': ema}, ...)",
-                UsageWarning,
-            )
     return layout[KEY] if KEY in layout else attached(metadata_of(carrier), tensors)

@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-# Maps NumPy's type codes to torch dtype names. Older PyTorch versions lack some of them.
+# Maps NumPy's type codes to torch dtype names.
 _DTYPES = {
     "b1": "bool", "i1": "int8", "i2": "int16", "i4": "int32", "i8": "int64", "u1": "uint8", "u2": "uint16", "u4": "uint32",
     "u8": "uint64", "f2": "float16", "f4": "float32", "f8": "float64", "c8": "complex64", "c16": "complex128",

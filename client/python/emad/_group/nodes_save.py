@@ -242,7 +242,7 @@ def _overflow_count(tensor: _Tensor, values: torch.Tensor, before: torch.Tensor)
     """
     if before.dtype == values.dtype:
         return 0
-    is_clamped = values.dtype == getattr(torch, "float8_e4m3fn", None)
+    is_clamped = values.dtype == torch.float8_e4m3fn
     lost = before.isfinite() & (before.abs() > _E4M3_MAX if is_clamped else ~values.float().isfinite())
     if (lost & (before > 0)).any():
         text = f"a value in tensor '{tensor.name}' is too large for {tensor.dtype}: choose a wider dtype"

@@ -17,7 +17,12 @@ package unless another path is given.
     _load_state_dict_pre_hooks,        Show whether a module customizes loading. saving.twin_of() passes these hooks on
     _load_state_dict_post_hooks        to its shallow copy of a sharded model.
     _spec.shard_order                  Gives the order in which mesh dimensions shard a DTensor (_ranks/boxes.py).
-    _foreach_copy_                     Copies many tensors at once (_device/accelerator.py).
+    _foreach_copy_                     Copies many tensors at once (_device/).
     _get_default_store                 Returns the process group's store before PyTorch 2.9 (_ranks/rendezvous.py).
     _handle                            Describes this rank's shard of a FullyShardedDataParallel (_ranks/held.py).
 """
+
+import torch
+
+if tuple(map(int, torch.__version__.split(".")[:2])) < (2, 6):
+    raise ImportError(f"emad needs PyTorch 2.6 or later, and {torch.__version__} is installed: upgrade it")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import itertools
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
@@ -18,16 +17,10 @@ from .modules import Place, Places, canonical_name, canonical_names, unwrap
 Original = swa_utils.AveragedModel  # Bind at import, because a script may later patch in emad's class.
 SCHEDULE = "constant:decay=0;copy=*"  # Makes the daemon store the values that it receives without averaging them.
 
-_ORIGINAL = Original(torch.nn.Module())
-
 
 def new_original() -> Any:
-    """Returns an empty instance of PyTorch's AveragedModel.
-
-    It copies an existing instance, because in PyTorch 1.13 the constructor fails once emad's class is patched into
-    swa_utils.
-    """
-    return copy.deepcopy(_ORIGINAL)
+    """Returns an empty instance of PyTorch's AveragedModel. Do not move or rename it, because pickles refer to it."""
+    return Original(torch.nn.Module())
 
 
 class OwnFunction:

@@ -22,7 +22,6 @@ from .._device.pieces import in_pieces, memory_key, to_cpu
 from .._errors import Error
 from .._push.fences import fence_all
 from .._tensors import strides_of
-from .compiled import uncompiled
 from .modes import Modes
 from .modules import Place, is_unreadable
 from .param_gather import check_gathered
@@ -143,7 +142,6 @@ class Swap:
         """Returns the backup of a tensor, or None if this swap has none."""
         return self._saved.get(memory_key(tensor))
 
-    @uncompiled  # torch.compile in PyTorch 2.3 fails on the keys of _saved.
     def _write_back(self) -> None:
         if self._saved:
             fence_all()

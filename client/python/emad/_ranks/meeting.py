@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import datetime
 import logging
 import queue
 import threading
@@ -74,7 +73,6 @@ class Meeting:
         self._store = rendezvous.store(is_marked)
         self._mark, self._number, self._names = mark, number, names
         self._counts: dict[str, int] = {}
-        self._has_key = False
 
     @classmethod
     def at_start(cls, group: Any) -> Meeting:
@@ -117,9 +115,7 @@ class Meeting:
             return
         call = self._next(f"{what}/{step}")
         answers: queue.SimpleQueue[bytes | RuntimeError] = queue.SimpleQueue()
-        # This is the timeout of init_process_group(). Older PyTorch versions do not expose it.
-        limit: datetime.timedelta | None = getattr(self._store, "timeout", None)
-        seconds = seconds if limit is None else min(seconds, limit.total_seconds())
+        seconds = min(seconds, self._store.timeout.total_seconds())  # That is the timeout of init_process_group().
         patience = Patience(seconds, is_renewed)
 
         def ask() -> None:
@@ -170,11 +166,7 @@ class Meeting:
     def _come_to(self, call: str) -> None:
         if self._store is None:
             return
-        key = f"latest/{self._mark}/{self._number}"
-        if not self._has_key:  # Otherwise another rank's set_default() could overwrite the value.
-            rendezvous.set_default(self._store, key, "-")
-            self._has_key = True
-        self._store.set(key, call)
+        self._store.set(f"latest/{self._mark}/{self._number}", call)
 
     def _missing_at(self, call: str) -> str:
         """Returns the names of the ranks that have not reached `call`, as text for a message."""

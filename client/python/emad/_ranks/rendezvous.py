@@ -19,8 +19,6 @@ from typing import Any, NamedTuple
 
 import torch
 
-# Before PyTorch 2.4, Store.compare_set() creates its result without holding the GIL, which crashes Python 3.12.
-_HAS_SAFE_COMPARE_SET = tuple(map(int, torch.__version__.split(".")[:2])) >= (2, 4)
 _CLOCK_BOOTTIME = 7  # conda's Python may lack time.CLOCK_BOOTTIME.
 
 
@@ -52,9 +50,7 @@ def store(is_marked: bool = False) -> Any:
     whole = _whole_store()
     if whole is None:
         return None
-    # The first launch has the keys of 0.8.0, which other nodes of the job may run.
-    launch = 0 if is_marked else _launch()
-    return torch.distributed.PrefixStore(f"emad/launch/{launch}" if launch else "emad", whole)
+    return torch.distributed.PrefixStore("emad/marked" if is_marked else f"emad/launch/{_launch()}", whole)
 
 
 @functools.cache
@@ -107,11 +103,7 @@ def _whole_store() -> Any:
 
 def set_default(store: Any, key: str, value: str) -> bytes:
     """Sets `key` unless an earlier call on any rank has set it, and returns its value, like dict.setdefault()."""
-    if _HAS_SAFE_COMPARE_SET:
-        return bytes(store.compare_set(key, "", value))
-    if store.add(f"{key}/setters", 1) == 1:
-        store.set(key, value)
-    return bytes(store.get(key))
+    return bytes(store.compare_set(key, "", value))
 
 
 def ask(question: Callable[[Any], int], seconds: float, is_marked: bool = False) -> int | None:
@@ -135,7 +127,5 @@ def ask(question: Callable[[Any], int], seconds: float, is_marked: bool = False)
 def device(group: Any) -> str:
     """Returns the device type to use for a group's collectives, preferring the CPU."""
     distributed = torch.distributed
-    if not hasattr(distributed, "get_backend_config"):  # PyTorch added this function in 2.1.
-        return "cuda" if distributed.get_backend(group) == distributed.Backend.NCCL else "cpu"
     devices = [pair.partition(":")[0] for pair in distributed.get_backend_config(group).split(",")]
     return "cpu" if "cpu" in devices else devices[0]

@@ -33,7 +33,6 @@ int claim_ask(struct registration *registration, const struct request *request, 
 /* A free stage, as the reply to `reserve` describes it. */
 struct offer {
 	uint32_t stage;
-	bool takes_patches; /* older daemons do not */
 	uint64_t frozen;
 	uint32_t dropped;
 };

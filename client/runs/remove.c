@@ -42,7 +42,7 @@ static int name_remove(struct removal *removal, struct emad_client *client, cons
 	request_set(&request, client, client->id);
 	code = client_ask(client, &request, deadline_ms, &answer, &removal->reason);
 	if (code)
-		return request.present & REQUEST_HAS(run) && code == STATUS_ENOVERSION ? 0 : code;
+		return code;
 	removal->has_removed = true;
 	removal->freed_bytes += answer.reply.freed_bytes;
 	client_answer_finish(&answer);
@@ -169,9 +169,7 @@ int remove_check(struct emad_client *client, const char *model, int timeout_ms)
 {
 	struct removal removal = {client, model, timeout_ms, .request = {.operation = OP_REMOVE}};
 
-	/* An older daemon ignores dry_run. It deletes nothing either, because no run has the id 0. */
 	request_set(&removal.request, dry_run, true);
-	request_set(&removal.request, run, 0);
 	return removal_run(&removal);
 }
 

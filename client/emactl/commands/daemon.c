@@ -251,7 +251,7 @@ const struct command COMMAND_STATUS = {
 		"\nJSON: the daemon's answer as one object: agent, pid, instance, uptime_ms, runtime_dir, state_dir,\n"
 		"log (a file's path, journal, or standard error),\n"
 		"segments_dir, http_listen, workers, kernel, connections, waiting, models (in memory), memory_bytes,\n"
-		"work_bytes (how far allocations and disk jobs under way are), stores_infinite_buffers,\n"
+		"work_bytes (how far allocations and disk jobs under way are),\n"
 		"memory_bytes_max, counters; users, whose models these are: uid (null: none), owner_token (a token that\n"
 		"maps to no user), models, memory_bytes (what their registrations have allocated), disk_bytes (what their\n"
 		"runs take in the state directory); left_on_disk, models\n"

@@ -1,8 +1,8 @@
 /*
  * Leaves the padding of the headers (image.h) out of a small version on disk. It is about 100 KiB for each file.
  *
- * Only `prune` does this, and only to versions that are kept for a score and share no files with a checkpoint. A daemon
- * of 0.8.0 serves such a file, but cannot resume from it. The copy replaces the version as any JOB_SAVE of it would.
+ * Only `prune` does this, and only to versions that are kept for a score and share no files with a checkpoint. The copy
+ * replaces the version as any JOB_SAVE of it would.
  */
 #pragma once
 

@@ -122,6 +122,14 @@ static bool threads_ready(struct fill *fill)
 	return !fill->is_alone;
 }
 
+void fill_run(struct fill *fill, void (*work)(void *context), void *context, uint64_t shared_bytes)
+{
+	if (shared_bytes >= SHARED_BYTES_MIN && threads_ready(fill))
+		copy_threads_run(fill->threads, work, context);
+	else
+		work(context);
+}
+
 void fill_stage(struct fill *fill, const void *const *data, uint8_t *stage, bool shared_out)
 {
 	if (!fill->is_cut) {
@@ -135,10 +143,5 @@ void fill_stage(struct fill *fill, const void *const *data, uint8_t *stage, bool
 	fill->stage = stage;
 	fill->kind = fill->copied_bytes <= CACHED_BYTES_MAX ? COPY_CACHED : fill->copy_kind;
 	portions_begin(&fill->portions, fill->item_count);
-	if (!shared_out || fill->copied_bytes < SHARED_BYTES_MIN)
-		items_copy(fill);
-	else if (threads_ready(fill))
-		copy_threads_run(fill->threads, items_copy, fill);
-	else
-		items_copy(fill);
+	fill_run(fill, items_copy, fill, shared_out ? fill->copied_bytes : 0);
 }

@@ -55,6 +55,9 @@ void fill_finish(struct fill *fill);
 /* Says whether the following copies leave a piece out. */
 void fill_leave_out(struct fill *fill, uint32_t piece, bool is_left_out);
 
+/* Calls `work` as copy_threads_run does, but without helpers if shared_bytes are too few to be worth them. */
+void fill_run(struct fill *fill, void (*work)(void *context), void *context, uint64_t shared_bytes);
+
 /*
  * Copies the pieces. data[i]: the values of piece i. shared_out: threads help. A process that is told of the stage afterwards
  * sees all of them.

@@ -3,20 +3,13 @@
  */
 #include "client/push/frozen.h"
 
-#include "client/memory/page_watch.h"
 #include "proto/schedule/profile.h"
 #include "proto/tensor/weights_sum.h"
 
 #include <errno.h>
+#include <stdatomic.h>
 #include <stdlib.h>
 #include <string.h>
-#include <unistd.h>
-
-enum {
-	WINDOW_COUNT = 8, /* in each piece */
-	WINDOW_BYTES_MIN = 64,
-	COMPARED_BYTES = 512 * 1024, /* in one push, in all windows together */
-};
 
 static bool pieces_make(struct frozen *frozen, const struct fill *fill)
 {
@@ -35,9 +28,6 @@ int frozen_set(struct frozen *frozen, const struct fill *fill, const uint64_t *v
 {
 	if (!pieces_make(frozen, fill))
 		return -ENOMEM;
-	if (!frozen->is_watching)
-		page_watch_begin();
-	frozen->is_watching = true;
 	for (struct frozen_piece *piece = frozen->pieces; piece < frozen->pieces + frozen->count; piece++) {
 		if (piece->version != versions[piece->index])
 			piece->data = NULL;
@@ -48,10 +38,6 @@ int frozen_set(struct frozen *frozen, const struct fill *fill, const uint64_t *v
 
 void frozen_finish(struct frozen *frozen)
 {
-	if (frozen->is_watching)
-		page_watch_end();
-	for (uint32_t i = 0; i < frozen->count; i++)
-		backing_forget(&frozen->pieces[i].backing);
 	free(frozen->pieces);
 	*frozen = (struct frozen){0};
 }
@@ -98,62 +84,56 @@ void frozen_sample(const struct frozen *frozen, const struct manifest *manifest,
 	note->dropped = frozen->dropped;
 }
 
-/* Compares the windows of this turn. They cover the piece in turn_count turns. */
-static bool windows_differ(const uint8_t *values, const uint8_t *copy, uint64_t bytes, uint64_t turn,
-			   uint64_t turn_count)
+static bool is_frozen(const struct frozen_piece *piece)
 {
-	const uint64_t stride = (bytes + WINDOW_COUNT - 1) / WINDOW_COUNT,
-		       share = (stride + turn_count - 1) / turn_count;
-	const uint64_t width = share > WINDOW_BYTES_MIN ? share : WINDOW_BYTES_MIN;
-
-	for (uint64_t at = turn % ((stride + width - 1) / width) * width; at < bytes; at += stride)
-		if (memcmp(values + at, copy + at, width < bytes - at ? width : bytes - at) != 0)
-			return true;
-	return false;
+	return piece->version != 0 && !piece->has_changed && !piece->is_dropped;
 }
 
-/* copy: the piece in the stage, or NULL if the stage lacks it. The piece is watched from now on in either case. */
-static bool piece_differs(const struct frozen *frozen, struct frozen_piece *piece, const struct fill *fill,
-			  const uint8_t *values, const uint8_t *copy, struct backing_round *round)
-{
-	const uint64_t bytes = fill->places[piece->index].bytes, page_bytes = (uint64_t)getpagesize();
-	/* The first and the last page hold other things too. */
-	const uint64_t begin = -(uintptr_t)values % page_bytes, end = bytes - ((uintptr_t)values + bytes) % page_bytes;
-	const bool is_untouched =
-		begin + page_bytes <= bytes && page_watch_is_untouched(values + begin, end - begin, &piece->mark);
+/* What the threads of one frozen_compare share. */
+struct comparison {
+	struct frozen *frozen;
+	const struct fill *fill;
+	const uint8_t *stage;
+	_Atomic uint32_t next; /* the first piece that no thread has taken */
+};
 
-	/* A new mapping at the same address is not watched, so it counts as touched. */
-	if (!is_untouched || piece->data != values)
-		backing_forget(&piece->backing);
-	if (!copy)
-		return false;
-	if (!is_untouched || piece->data != values || !backing_is_untouched(&piece->backing, round, values, bytes))
-		return memcmp(values, copy, bytes) != 0;
-	return memcmp(values, copy, begin) != 0 || memcmp(values + end, copy + end, bytes - end) != 0 ||
-	       windows_differ(values, copy, bytes, frozen->turn, fill->stage_bytes / COMPARED_BYTES + 1);
+static void pieces_compare(void *context)
+{
+	struct comparison *comparison = context;
+
+	for (uint32_t i; (i = comparison->next++) < comparison->frozen->count;) {
+		struct frozen_piece *piece = &comparison->frozen->pieces[i];
+		const struct fill_place *place = &comparison->fill->places[piece->index];
+
+		if (piece->is_due && memcmp(piece->data, comparison->stage + place->offset, place->bytes) != 0)
+			piece->has_changed = true;
+	}
 }
 
-bool frozen_prepare(struct frozen *frozen, struct fill *fill, const void *const *data, const uint8_t *stage,
-		    struct frozen_note *note)
+void frozen_compare(struct frozen *frozen, struct fill *fill, const void *const *data, const uint8_t *stage,
+		    const struct frozen_note *note, bool shared_out)
 {
-	uint8_t bits[sizeof(note->bits)] = {0};
-	struct backing_round round = {0};
-	bool is_current;
+	struct comparison comparison = {.frozen = frozen, .fill = fill, .stage = stage};
+	uint64_t bytes = 0;
 
-	frozen->turn++;
 	for (uint32_t i = 0; i < frozen->count; i++) {
 		struct frozen_piece *piece = &frozen->pieces[i];
 
-		if (piece->version == 0 || piece->has_changed || piece->is_dropped)
-			continue;
-		piece->has_changed = piece_differs(
-			frozen, piece, fill, data[piece->index],
-			frozen_note_has(note, i) ? stage + fill->places[piece->index].offset : NULL, &round);
+		/* A piece that the stage lacks is about to be copied. */
+		piece->is_due = is_frozen(piece) && piece->data != data[piece->index] && frozen_note_has(note, i);
 		piece->data = data[piece->index];
-		if (!piece->has_changed)
-			bits[i / 8] |= (uint8_t)(1U << i % 8);
+		bytes += piece->is_due ? fill->places[piece->index].bytes : 0;
 	}
-	backing_round_finish(&round);
+	fill_run(fill, pieces_compare, &comparison, shared_out ? bytes : 0);
+}
+
+bool frozen_prepare(struct frozen *frozen, struct fill *fill, struct frozen_note *note)
+{
+	uint8_t bits[sizeof(note->bits)] = {0};
+	bool is_current;
+
+	for (uint32_t i = 0; i < frozen->count; i++)
+		bits[i / 8] |= (uint8_t)(is_frozen(&frozen->pieces[i]) << i % 8);
 	is_current = note->checksum != 0 && note->checksum == frozen->checksum &&
 		     memcmp(bits, note->bits, sizeof(bits)) == 0;
 	if (!is_current)

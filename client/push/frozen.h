@@ -1,10 +1,8 @@
 /*
  * Fills a stage without copying the frozen weights that it has already (proto/wire/frozen.h).
  *
- * The program says which pieces are frozen. One is compared whole if the program or the kernel (page_watch.h,
- * backing.h) says that it may have been written, as PyTorch does not know of writes through .data. Neither knows what
- * devices write, so each push also compares a few windows of every piece, which move on until they have covered it. A
- * piece that has changed is copied in every push from then on.
+ * The program says which pieces are frozen, and gives each a version. A piece is compared with its copy in the stage
+ * when its version or its address is new. A piece that has changed is copied in every push from then on.
  *
  * Pieces that all profiles drop are left out too, frozen or not.
  *
@@ -15,7 +13,6 @@
 #include <stdbool.h>
 #include <stdint.h>
 
-#include "client/memory/backing.h"
 #include "client/push/fill.h"
 #include "client/push/registration.h"
 #include "proto/wire/frozen.h"
@@ -24,10 +21,8 @@
 struct frozen_piece {
 	uint32_t index;
 	uint64_t version; /* as for emad_freeze */
-	const void
-		*data; /* where it was last compared whole or copied; only compared. NULL: it may have changed since */
-	uint64_t mark; /* for page_watch_is_untouched */
-	struct backing backing;
+	const void *data; /* where it was in the last push. NULL: its version has changed since */
+	bool is_due;      /* to be compared in this push */
 	bool has_changed;
 	bool is_dropped;
 };
@@ -35,10 +30,8 @@ struct frozen_piece {
 struct frozen {
 	uint32_t count;
 	struct frozen_piece *pieces;     /* owned; NULL until one is frozen or dropped */
-	bool is_watching;                /* since the first frozen_set */
 	uint32_t offered, dropped;       /* the stage_header's `dropped`, and that if the trainer agrees, or else 0 */
 	uint64_t checksum;               /* of the stage that was last filled whole */
-	uint64_t turn;                   /* counts the pushes, and moves the windows */
 	uint64_t taken[STAGE_COUNT_MAX]; /* by stage: its note's checksum when emad_stage_take has handed it out */
 };
 
@@ -54,12 +47,15 @@ void frozen_drop(struct frozen *frozen, const struct fill *fill, const struct re
 void frozen_sample(const struct frozen *frozen, const struct manifest *manifest, const void *const *data,
 		   uint8_t *stage, struct frozen_note *note);
 
+/* Finds the pieces that have changed, before frozen_prepare. shared_out: threads help. */
+void frozen_compare(struct frozen *frozen, struct fill *fill, const void *const *data, const uint8_t *stage,
+		    const struct frozen_note *note, bool shared_out);
+
 /*
  * Has `fill` leave out what the stage has, and returns whether that is anything. Writes the bits of the stage's note.
  * If it returns false, frozen_seal must follow the copy.
  */
-bool frozen_prepare(struct frozen *frozen, struct fill *fill, const void *const *data, const uint8_t *stage,
-		    struct frozen_note *note);
+bool frozen_prepare(struct frozen *frozen, struct fill *fill, struct frozen_note *note);
 
 /* Writes the checksum of a stage that was filled whole. */
 void frozen_seal(struct frozen *frozen, const struct fill *fill, const uint8_t *stage, struct frozen_note *note);

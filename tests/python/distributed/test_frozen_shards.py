@@ -44,20 +44,21 @@ def be_rank(dimension):
     from torch.distributed.tensor import Shard
 
     sys.path.append(str(Path(__file__).parents[1] / "support"))
-    from stage_memory import replace_in_stages, watches_pages
+    from stage_memory import replace_in_stages
 
     mesh = init_device_mesh("cpu", (2,))
     for number, (change, apply) in enumerate(CHANGES.items()):
         torch.manual_seed(number)
         model = fully_shard(Adapted(), mesh=mesh, shard_placement_fn=lambda one: Shard(min(dimension, one.dim() - 1)))
-        model.base.weight.data.to_local()[800, 0] = MARK  # far from the windows that the last pushes compare
+        model.base.weight.data.to_local()[800, 0] = MARK
         optimizer = torch.optim.SGD(model.parameters(), 0.1, momentum=0.5)
         expected = {key: one.full_tensor() for key, one in model.state_dict().items() if "head" not in key}
-        with emad.torch.ModelEMA(model, schedule=SCHEDULE, name=f"run{number}") as ema:
+        promise = {"optimizer": optimizer, "non_blocking": True} if change == "none" else {}
+        with emad.torch.ModelEMA(model, schedule=SCHEDULE, name=f"run{number}", **promise) as ema:
             for step in range(10):
                 if step == 6:
                     apply(model)
-                if step == 6 and change == "none" and watches_pages():
+                if step == 6 and change == "none":
                     assert replace_in_stages(MARK, -MARK) > 0
                 optimizer.zero_grad()
                 model(torch.arange(8)).backward()
@@ -68,7 +69,7 @@ def be_rank(dimension):
                 for key, average in expected.items():
                     average.lerp_(model.state_dict()[key].full_tensor(), 1 - DECAY)
             if change == "none":
-                assert replace_in_stages(MARK, MARK) == 0 or not watches_pages()
+                assert replace_in_stages(MARK, MARK) == 0
                 assert replace_in_stages(9 / 1024, 0) == 0
             found = {key: one.full_tensor() for key, one in ema.state_dict()["ema"].items() if key in expected}
             torch.testing.assert_close(found, expected, msg=change)
@@ -96,7 +97,7 @@ def be_rank_of_flat_shards(use_orig_params):
         model(torch.arange(8)).backward()
         optimizer.step()
 
-    check_frozen_base(model, net, step, lambda: FSDP.summon_full_params(model))
+    check_frozen_base(model, net, optimizer, step, lambda: FSDP.summon_full_params(model))
 
 
 @pytest.mark.skipif(not dist.is_available(), reason="this PyTorch has no process groups")

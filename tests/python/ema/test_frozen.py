@@ -1,17 +1,16 @@
-"""Frozen weights cost an update nothing, and the EMA is that of the original class whatever happens to them."""
+"""Frozen weights are not averaged again, and the EMA is that of the original class whatever happens to them."""
 
 import contextlib
 import copy
 import mmap
 import os
-import resource
 
 import emad.torch
 import numpy
 import pytest
 import torch
 from conftest import chance
-from stage_memory import replace_in_stages, watches_pages
+from stage_memory import replace_in_stages
 from torch.optim import swa_utils
 
 DECAY = 0.9
@@ -45,14 +44,15 @@ CLASSES = {
 
 
 @pytest.mark.parametrize("kind", [*CLASSES, "trained"])
-def test_an_update_does_not_touch_frozen_weights(client, name, kind):
+def test_a_non_blocking_update_does_not_touch_frozen_weights(client, name, kind):
     """A value is falsified in the stages. The job does not repair it there, and the daemon does not average it."""
     model = make_model(rows=50_000).requires_grad_(False)
     model["first"].requires_grad_(kind == "trained")
     model["head"].requires_grad_()
     model.queue = torch.zeros(2, 64)
-    model["first"].weight.data[6000, 0] = 12345  # far from the windows that the first pushes compare
-    with CLASSES.get(kind, CLASSES["ModelEMA"])(model, client=client, name=name) as ema:
+    model["first"].weight.data[6000, 0] = 12345
+    promise = {"optimizer": torch.optim.SGD(model["head"].parameters()), "non_blocking": True}
+    with CLASSES.get(kind, CLASSES["ModelEMA"])(model, client=client, name=name, **promise) as ema:
         update = {
             "AveragedModel": lambda: ema.update_parameters(model),
             "EMA": lambda: ema.update(),
@@ -61,8 +61,6 @@ def test_an_update_does_not_touch_frozen_weights(client, name, kind):
         }.get(kind, lambda: ema.update(model))
         for step in range(12):
             if step == 6:
-                if kind != "trained" and not watches_pages():
-                    pytest.skip("this kernel does not tell which pages were written")
                 assert replace_in_stages(12345, -54321) > 0
             model["head"].weight.data += 1
             update()
@@ -127,7 +125,10 @@ def test_the_ema_is_that_of_the_original(client, name, first_change, non_blockin
             optimizer.step()
             train(model)
             if step == 8 or (step > 16 and draw.random() < 0.2):
-                CHANGES[first_change if step == 8 else draw.choice(list(CHANGES))](model)
+                change = first_change if step == 8 else draw.choice(list(CHANGES))
+                if non_blocking and change == "written through .data":
+                    ema.fence()
+                CHANGES[change](model)
             ema.update_parameters(model)
             original.update_parameters(model)
             event = draw.randrange(12)
@@ -180,22 +181,33 @@ def test_a_write_that_pytorch_does_not_count_is_averaged_at_once(client, name, w
             torch.testing.assert_close(ema.module["second"].weight, theirs.module["second"].weight)
 
 
-def test_a_write_is_averaged_at_once_where_the_kernel_does_not_watch_pages(client, name):
-    """The process may open no more files when the first frozen weights come."""
-    model = make_model(rows=20_000).requires_grad_()
-    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
-    with emad.torch.ModelEMA(model, schedule="constant:decay=0", client=client, name=name) as ema:
-        for step in range(10):
-            if step == 3:
-                model.requires_grad_(False)
-                resource.setrlimit(resource.RLIMIT_NOFILE, (0, limits[1]))
-            model["second"].weight.data[4321] += step == 9
-            try:
-                ema.update(model)
-            finally:
-                resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+@pytest.mark.parametrize("at", [2, 3])
+def test_the_promise_of_non_blocking_is_checked_in_the_first_updates(client, name, at):
+    """A weight that has changed once is copied from then on."""
+    model = make_model(rows=20_000)
+    options = {"optimizer": torch.optim.SGD(model["head"].parameters()), "non_blocking": True}
+    with emad.torch.ModelEMA(model, schedule="constant:decay=0", client=client, name=name, **options) as ema:
+        for step in range(1, 10):
+            model["second"].weight.data[4321] += step in (at, 9)
+            ema.update(model)
             ema.flush()
-        assert torch.equal(ema.ema["second"].weight, model["second"].weight)
+            with client.view(name) as view:
+                assert torch.equal(view.state_dict()["second.weight"], model["second"].weight)
+
+
+def test_non_blocking_notices_a_weight_that_is_trained_between_two_updates(client, name):
+    model = make_model(rows=20_000)
+    weight, optimizer = model["second"].weight, torch.optim.SGD(model.parameters(), 1, fused=True)
+    options = {"schedule": "constant:decay=0", "optimizer": optimizer, "non_blocking": True}
+    with emad.torch.ModelEMA(model, client=client, name=name, **options) as ema:
+        for step in range(8):
+            if step == 7:
+                weight.requires_grad_()[4321].sum().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            weight.requires_grad_(False)
+            ema.update(model)
+        assert torch.equal(ema.ema["second"].weight, weight)
 
 
 @pytest.mark.parametrize("is_shared_by_pytorch", [True, False])
@@ -219,62 +231,27 @@ def test_a_write_by_another_process_is_averaged_at_once(client, name, is_shared_
 
 
 def map_from_file(weight, path):
-    """Makes a tensor a mapping of an old file, as loading it with safetensors does."""
+    """Makes a tensor a mapping of a file, as loading it with safetensors does."""
     weight.numpy().tofile(path)
-    os.utime(path, (1e9, 1e9))
     with open(path, "r+b") as file:
         memory = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY)
     weight.data = torch.frombuffer(memory, dtype=weight.dtype).view_as(weight)
 
 
-@pytest.mark.parametrize("at", range(1, 7))
-@pytest.mark.parametrize("way", ["write", "mapping", "deleted"])
-def test_a_write_to_the_mapped_file_is_averaged_at_once(client, name, tmp_path, way, at):
-    model, path = make_model(rows=50_000), tmp_path / "the base.bin"
-    map_from_file(model["first"].weight, tmp_path / "other.bin")
+@pytest.mark.parametrize("at", [1, 2, 6])
+def test_a_write_to_the_mapped_file_is_averaged_at_once(client, name, tmp_path, at):
+    """The writer's page is dirty already, so the file keeps its modification time."""
+    model, path = make_model(rows=50_000), tmp_path / "base.bin"
     map_from_file(model["second"].weight, path)
-    options = {"schedule": "constant:decay=0", "client": client, "name": name}
-    with open(path, "r+b") as file, emad.torch.ModelEMA(model, **options) as ema:
-        if way == "deleted":
-            path.unlink()
+    theirs = numpy.memmap(path, "f4", "r+", shape=(50_000, 64))
+    theirs[4321, 0] = 1
+    with emad.torch.ModelEMA(model, schedule="constant:decay=0", client=client, name=name) as ema:
         for _ in range(at):
             ema.update(model)
             ema.flush()
-        if way == "mapping":
-            with mmap.mmap(file.fileno(), 0) as memory:
-                memory[1234567] ^= 1
-        else:
-            os.pwrite(file.fileno(), b"\1\2", 1234568)
+        theirs[4321, 0] = 2
         ema.update(model)
-        assert torch.equal(ema.ema["second"].weight, model["second"].weight)
-
-
-def test_a_write_to_a_shared_mapping_is_averaged_although_the_file_keeps_its_time(client, name, tmp_path):
-    model, path = make_model(rows=50_000), tmp_path / "base.bin"
-    ours, theirs = (numpy.memmap(path, "f4", mode, shape=(50_000, 64)) for mode in ("w+", "r+"))
-    model["second"].weight.data = torch.from_numpy(ours)
-    with emad.torch.ModelEMA(model, schedule="constant:decay=0", client=client, name=name) as ema:
-        for step in range(7):
-            theirs[4321, 0] = step == 6
-            os.utime(path, (1e9, 1e9))
-            ema.update(model)
-            ema.flush()
-        assert torch.equal(ema.ema["second"].weight, model["second"].weight)
-
-
-def test_an_update_does_not_touch_weights_that_are_mapped_from_a_file(client, name, tmp_path):
-    if not watches_pages():
-        pytest.skip("this kernel does not tell which pages were written")
-    model = make_model(rows=50_000)
-    model["first"].weight.data[6000, 0] = 12345
-    map_from_file(model["first"].weight, tmp_path / "base.bin")
-    with emad.torch.ModelEMA(model, client=client, name=name) as ema:
-        for step in range(12):
-            if step == 6:
-                assert replace_in_stages(12345, -54321) > 0
-            ema.update(model)
-            ema.flush()
-        assert replace_in_stages(12345, 0) == 0
+        assert ema.ema["second"].weight[4321, 0] == 2
 
 
 def test_frozen_weights_stay_exact_in_every_version_and_through_a_restart(own_daemon):

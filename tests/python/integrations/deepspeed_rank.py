@@ -1,6 +1,7 @@
 """One rank of trainings with DeepSpeed, of which test_deepspeed.py starts two. Prints the stages of ZeRO that were right."""
 
 import contextlib
+import functools
 import os
 import sys
 import warnings
@@ -171,7 +172,8 @@ def check_frozen_partitions() -> None:
         model.backward(model(torch.arange(8)).square().mean())
         model.step()
 
-    check_frozen_base(model, net, step, lambda: deepspeed.zero.GatheredParameters([*net.parameters()], modifier_rank=0))
+    gathered = functools.partial(deepspeed.zero.GatheredParameters, [*net.parameters()], modifier_rank=0)
+    check_frozen_base(model, net, model.optimizer, step, gathered)
 
 
 for stage in (1, 2, 3):

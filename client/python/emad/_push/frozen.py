@@ -42,14 +42,12 @@ class Frozen:
             tensor, whole = tensors[index], parameter_at(index)
             # A master weight is trained although it requires no gradient, and so is a shard of a trained parameter.
             is_parameter = isinstance(whole, torch.nn.Parameter) and type(tensor) in _PLAIN
-            # The kernel does not tell what other processes write after share_memory().
-            is_frozen = is_parameter and not whole.requires_grad
-            if is_frozen and not (tensor.is_inference() or (tensor.is_cpu and tensor.is_shared())):
+            if is_parameter and not whole.requires_grad and not tensor.is_inference():
                 writes = tensor._version, whole._version  # noqa: SLF001
                 found[index] = hash((self._salt, writes, tensor.data_ptr())) | 1
                 frozen_bytes += size
         # Only a frozen base is left out. Scripts write rows of lesser frozen parameters, such as prototypes, through
-        # .data, which non_blocking=True would miss on a GPU.
+        # .data, which non_blocking=True would miss.
         return found if 2 * frozen_bytes > self._parameter_bytes else {}
 
     def as_array(self, versions: dict[int, int]) -> Any:

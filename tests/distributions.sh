@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
 #
 # What users do on fresh systems of their own: one command installs the wheel, and the system's PyTorch averages a model. The
-# systems are Debian 12 and 13, and one with glibc 2.28, as RHEL 8 and Debian 10 have it. The same with the Debian packages, on
-# the release that they were made on.
+# systems are Debian 13, and one with glibc 2.28, as RHEL 8 and Debian 10 have it. The same with the Debian packages, made on
+# Debian 13. Those that were made here are installed on this release, which may be too old for python3-emad.
 # `make check-distributions` makes wheel and packages first. `tests/distributions.sh SYSTEM...` tries the wheel alone, on these of
-# glibc-2.28, bookworm and trixie.
+# glibc-2.28 and trixie.
 #
 # As root. It takes 7 GB in build/distributions.
 set -euo pipefail
@@ -26,7 +26,7 @@ END
 )
 
 oldest=build/distributions/glibc-2.28
-systems=(glibc-2.28 bookworm trixie)
+systems=(glibc-2.28 trixie)
 [ $# -eq 0 ] || systems=("$@")
 for release in "${systems[@]}"; do
 	if [ "$release" = glibc-2.28 ] && [ ! -e $oldest.complete ]; then
@@ -41,4 +41,6 @@ done
 [ $# -eq 0 ] || exit 0
 here=$(sed -n 's/^VERSION_CODENAME=//p' /etc/os-release)
 echo "==== $here: Debian packages"
-tests/tree.sh "$here" "apt-get -q update >/dev/null; apt-get -q -y install ./build/*.deb >/dev/null; python3 -c '$average'; emactl --version"
+tests/tree.sh "$here" "apt-get -q update >/dev/null; apt-get -q -y install ./build/*.deb >/dev/null; emactl start; emactl stop"
+echo "==== trixie: Debian packages"
+tests/tree.sh trixie "tests/setup.sh build; make deb; apt-get -q -y install ./build/deb/*.deb >/dev/null; python3 -c '$average'"

@@ -12,7 +12,7 @@
 #   tests/setup.sh coverage     the tests' interpreter with gcovr, and with coverage.py in every process, for `make coverage`
 #   tests/setup.sh newest       an interpreter with the newest torchtitan and megatron-core, for `make check-newest`
 #   tests/setup.sh cuda         an interpreter with PyTorch's CUDA build, for `make check-cuda`; prints its path
-#   tests/setup.sh torch 2.3    an interpreter with an older PyTorch from conda-forge, for `make check-versions`
+#   tests/setup.sh torch 2.6    an interpreter with an older PyTorch from conda-forge, for `make check-versions`
 #   tests/setup.sh gcc 11       that gcc, or the `newest`, with the libraries from conda-forge; prints their directory
 #   tests/setup.sh transformers 4.57    an interpreter with an older transformers, and the PEFT and TRL of its time
 #
@@ -72,13 +72,12 @@ newest_alone=(torchtitan==0.4.0 megatron-core==0.21.0 spmd_types==0.3.1 torch_ch
 # The emulated CUDA runtime is compiled with the headers in NVIDIA's wheels. PyTorch's requirements lack one of these wheels.
 cuda_requirements=("${requirements[0]}" nvidia-cuda-crt==13.2.86 safetensors numpy pytest "${frameworks[@]:0:4}" "${sharder_needs[@]}")
 cuda_venv=build/cuda/python
-# Some calls of PyTorch 2.3 create Python objects without holding the GIL, which crashes only from Python 3.12 on.
-older_torch_python='python 3.12.*'
-# The oldest PyTorch from conda-forge gets the oldest frameworks that client/python/pyproject.toml names.
-oldest_torch=2.3
-oldest_frameworks=(lightning==2.2.0.post0 pytorch-lightning==2.2.0.post0 transformers==4.46.1 accelerate==1.1.1 'setuptools<80')
+# The oldest releases that the package supports, as client/python/pyproject.toml names them.
+python_min=3.12
+torch_min=2.6
+oldest_frameworks=(lightning==2.4.0 pytorch-lightning==2.4.0 transformers==4.47.1 accelerate==1.1.1 'setuptools<80')
 declare -A older_hugging_face=(
-	[4.46]='transformers==4.46.1 tokenizers==0.20.3 accelerate==1.1.1 peft==0.13.2 trl==0.12.1'
+	[4.47]='transformers==4.47.1 tokenizers==0.21.0 accelerate==1.1.1 peft==0.13.2 trl==0.12.1'
 	[4.57]='transformers==4.57.6 tokenizers==0.22.1 accelerate==1.11.0 peft==0.18.0 trl==0.25.1'
 )
 older_hugging_face_needs='huggingface_hub==0.36.0 datasets==4.4.1 httpx==0.28.1 httpcore==1.0.9'
@@ -89,8 +88,7 @@ debian_python=/usr/bin/python3
 debian_python_packages=(python3 python3-torch python3-numpy python3-sklearn python3-pytest python3-matplotlib)
 debian_python_mark=build/python-debian
 demo_venv=build/demo/python
-# The oldest PyTorch that the package supports. Ubuntu 22.04 has an older one, and 24.04 has none.
-torch_min=1.13
+demo_from_conda=("python >=$python_min" "pytorch >=$torch_min cpu_generic*" scikit-learn matplotlib-base)
 # Not every system has these packages. Their tests are then skipped, and an older clang brings its runtime itself.
 optional=' chromium prometheus wrk libclang-rt-dev runsc '
 has_lists=no
@@ -112,7 +110,7 @@ packages() {
 	web) echo prometheus wrk curl jq ;;
 	browser) echo chromium ;;
 	bench) echo wrk ;;
-	cluster) echo qemu-system-x86 python3-numpy iproute2 kmod cpio e2fsprogs util-linux ;;
+	cluster) echo xz-utils qemu-system-x86 python3-numpy iproute2 kmod cpio e2fsprogs util-linux ;;
 	mounts) echo bindfs btrfs-progs ;;
 	network) echo iproute2 nftables openssl ;;
 	gvisor) echo runsc ;;
@@ -232,12 +230,13 @@ ensure() {
 }
 
 # Prints those of the named modules that an interpreter lacks, without the seconds that importing them would take.
-# A PyTorch that is too old counts as missing.
+# PyTorch counts as missing if it or the interpreter is too old.
 modules_missing() {
 	"$1" - "${@:2}" <<-END
 		import importlib.metadata, importlib.util, sys
 		torch = next(iter(importlib.metadata.distributions(name="torch")), None)
-		too_old = ["torch"] if torch and tuple(map(int, torch.version.split(".")[:2])) < (${torch_min/./, }) else []
+		is_old = torch and tuple(map(int, torch.version.split(".")[:2])) < (${torch_min/./, })
+		too_old = ["torch"] if is_old or sys.version_info < (${python_min/./, }) else []
 		print(*[name for name in sys.argv[1:] if name in too_old or importlib.util.find_spec(name) is None])
 	END
 }
@@ -473,13 +472,13 @@ newest() {
 
 # conda-forge has builds for the CPU alone, which are a tenth of PyPI's in size.
 older_torch() { # VERSION
-	local folder=build/torch-$1 wanted=("$older_torch_python" "${peers[@]}")
-	[ "$1" != $oldest_torch ] || wanted+=("${oldest_frameworks[@]}")
+	local folder=build/torch-$1 wanted=("$python_min" "${peers[@]}")
+	[ "$1" != $torch_min ] || wanted+=("${oldest_frameworks[@]}")
 	if [ "$(cat "$folder/complete" 2>/dev/null)" != "${wanted[*]}" ]; then
 		say "installing PyTorch $1 from conda-forge into $folder (a minute)"
-		conda_create "$folder" "pytorch $1.* cpu_generic*" "$older_torch_python" pip 'numpy <2' safetensors scikit-learn pytest
+		conda_create "$folder" "pytorch $1.* cpu_generic*" "python $python_min.*" pip 'numpy <2' safetensors scikit-learn pytest
 		"$folder/bin/python" -m pip -q install --no-compile --no-deps "${peers[@]}" >&2
-		[ "$1" != $oldest_torch ] || "$folder/bin/python" -m pip -q install --no-compile "torch==$1.*" "${oldest_frameworks[@]}" >&2
+		[ "$1" != $torch_min ] || "$folder/bin/python" -m pip -q install --no-compile "torch==$1.*" "${oldest_frameworks[@]}" >&2
 		echo "${wanted[*]}" >"$folder/complete"
 	fi
 	echo "$PWD/$folder/bin/python"
@@ -524,8 +523,8 @@ with_torch() {
 	done
 }
 
-# Takes a PyTorch that is there, else Debian's, the smallest build. Who can build but is not root gets PyPI's, and so does
-# a system whose apt has no usable one. What an interpreter lacks is put into an environment upon it.
+# Takes a PyTorch that is there, else Debian's. Who can build but is not root gets conda-forge's build for the CPU with its own
+# Python, and so does a system whose apt has no usable one. What an interpreter lacks is put into an environment upon it.
 demo() {
 	local base lacking needed=(build)
 	check_named_python
@@ -536,9 +535,18 @@ demo() {
 		echo "$debian_python"
 		return
 	fi
-	base=${base:-python3}
-	command -v "$base" >/dev/null || ensure build wheel
+	if [ -z "$base" ]; then
+		ensure build wheel
+		if [ "$(cat "$demo_venv/complete" 2>/dev/null)" != "${demo_from_conda[*]}" ]; then
+			say "installing Python and PyTorch for the CPU from conda-forge into $demo_venv (a minute)"
+			conda_create "$demo_venv" "${demo_from_conda[@]}"
+			echo "${demo_from_conda[*]}" >"$demo_venv/complete"
+		fi
+		echo "$PWD/$demo_venv/bin/python"
+		return
+	fi
 	lacking=$(modules_missing "$base" torch sklearn matplotlib)
+	[[ $lacking != torch* ]] || die "the demo needs Python $python_min and PyTorch $torch_min or later, which $base lacks: leave PYTHON unset"
 	[ -z "$lacking" ] || "$base" -c 'import ensurepip' 2>/dev/null || needed+=(wheel)
 	ensure "${needed[@]}"
 	if [ -z "$lacking" ]; then
@@ -547,12 +555,10 @@ demo() {
 	fi
 	if [ "$(cat "$demo_venv/complete" 2>/dev/null)" != "$base" ]; then
 		say "installing $lacking into $demo_venv"
-		[[ $lacking != torch* ]] || say "PyPI's PyTorch for x86-64 brings CUDA: 3 GB to download, 6 GB on the disk. Any other is used if it is installed before"
 		venv_upon "$base" "$demo_venv"
-		lacking=${lacking/torch/"${requirements[0]/==/<=}"} # the newest for that Python
 		read -ra lacking <<<"${lacking/sklearn/scikit-learn}"
 		"$demo_venv/bin/python" -m pip -q install "${lacking[@]}" >&2 ||
-			die "pip cannot get ${lacking[*]} for $base: install any PyTorch, or name another Python: make demo PYTHON=..."
+			die "pip cannot get ${lacking[*]} for $base: install them, or name another Python: make demo PYTHON=..."
 		echo "$base" >"$demo_venv/complete"
 	fi
 	echo "$PWD/$demo_venv/bin/python"

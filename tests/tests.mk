@@ -190,6 +190,8 @@ tests-run: tests-build
 set_up = @tests/setup.sh build check $(1) && { [ "$$(id -u)" -ne 0 ] || $(if $(2),tests/setup.sh $(2),true); }
 run = +@$(2) $(inner) tests-run SUITES='$(1)'
 run_with_python = +@PYTHON=$$(tests/setup.sh python) && export PYTHON && $(2) $(inner) $(or $(3),tests-run) SUITES='$(1)'
+# For tests that import the package with the system's Python, which is too old on Debian 12. They see committed files only.
+on_debian_13 = @tests/setup.sh distributions && tests/bare/bare.sh -i make trixie . '$(1)'
 # Takes a version of gcc and a level of _FORTIFY_SOURCE. Ubuntu's gcc has these flags built in: 22.04 with level 2, 24.04 with 3.
 ubuntu_flags := -fstack-protector-strong -fstack-clash-protection -Wformat -Wformat-security -fPIE \
 	$(if $(filter x86_64,$(shell uname -m)),-fcf-protection)
@@ -222,17 +224,15 @@ coverage: ## Quick tests: shows which lines `make check` does not run, as a tabl
 		$(inner) tests-run BUILD=coverage SUITES='python integration unit replay' EMAD_TEST_WITHOUT=long,slowest || \
 		echo "Measuring can make tests fail that pass in 'make check'. Their lines count all the same."; \
 	} && $$PYTHON tests/coverage/report.py
-check-debian-python: ## Compatibility tests: the tests that use PyTorch, and the demo, with Debian's older PyTorch
-	@tests/setup.sh python-debian
-	+@$(inner) check-python PYTHON=/usr/bin/python3 USES=torch
-	+@$(inner) demo PYTHON=/usr/bin/python3
-check-versions: ## Compatibility tests: the quick tests of PyTorch's classes with PyTorch 2.3 and 2.8 on Python 3.12, and of the callbacks with the oldest frameworks
+check-debian-python: ## Compatibility tests: the tests that use PyTorch, and the demo, with the Python and PyTorch of a fresh Debian 13; needs root
+	$(call on_debian_13,tests/setup.sh python-debian && make check-python demo PYTHON=/usr/bin/python3 USES=torch)
+check-versions: ## Compatibility tests: the quick tests of PyTorch's classes with PyTorch 2.6 and 2.8 on Python 3.12, and of the callbacks with the oldest frameworks
 	$(call set_up)
-	+@PYTHON=$$(tests/setup.sh torch 2.3) && export PYTHON && $(inner) tests-run SUITES='classes callbacks' EMAD_TEST_WITHOUT=long
-	+@PYTHON=$$(tests/setup.sh torch 2.3) && export PYTHON && EMAD_TEST_LIGHTNING=pytorch_lightning $(inner) tests-run SUITES=callbacks EMAD_TEST_WITHOUT=long
-	+@PYTHON=$$(tests/setup.sh torch 2.3) && export PYTHON && $(inner) tests-run SUITES=replicas
+	+@PYTHON=$$(tests/setup.sh torch 2.6) && export PYTHON && $(inner) tests-run SUITES='classes callbacks' EMAD_TEST_WITHOUT=long
+	+@PYTHON=$$(tests/setup.sh torch 2.6) && export PYTHON && EMAD_TEST_LIGHTNING=pytorch_lightning $(inner) tests-run SUITES=callbacks EMAD_TEST_WITHOUT=long
+	+@PYTHON=$$(tests/setup.sh torch 2.6) && export PYTHON && $(inner) tests-run SUITES=replicas
 	+@PYTHON=$$(tests/setup.sh torch 2.8) && export PYTHON && $(inner) tests-run SUITES=classes EMAD_TEST_WITHOUT=long
-	+@PYTHON=$$(tests/setup.sh transformers 4.46) && export PYTHON && $(inner) tests-run SUITES=checkpoints
+	+@PYTHON=$$(tests/setup.sh transformers 4.47) && export PYTHON && $(inner) tests-run SUITES=checkpoints
 	+@PYTHON=$$(tests/setup.sh transformers 4.57) && export PYTHON && $(inner) tests-run SUITES=checkpoints
 check-hub: ## Compatibility tests: exports like published checkpoints, and the fine-tuning guide; downloads 3 GB from the Hugging Face Hub
 	$(call set_up)
@@ -287,9 +287,8 @@ check-mounts: ## Long tests: runs on two nodes, and the file commands, on a moun
 check-gvisor: ## Compatibility tests: short jobs in the gVisor sandbox, without a network; needs root
 	$(call set_up,,gvisor)
 	$(call run_with_python,gvisor)
-check-cluster: ## Long tests: jobs on real NFS 4.2 and 3 and in cgroups, in virtual machines on x86-64; twelve minutes
-	$(call set_up,,cluster)
-	+@$(inner) all && tests/cluster/all.sh
+check-cluster: ## Long tests: jobs on real NFS 4.2 and 3 and in cgroups, in virtual machines of Debian 13 on x86-64; needs root, twelve minutes
+	$(call on_debian_13,tests/setup.sh build cluster && make all && tests/cluster/all.sh)
 check-network: ## Long tests: cuts the network for a second and for half a minute, slows it and loses packets; needs root
 	$(call set_up,,network)
 	$(call run_with_python,network,EMAD_CUT_SECONDS='1 30')

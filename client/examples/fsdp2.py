@@ -1,4 +1,4 @@
-"""An EMA of a model that FSDP2 shards: `torchrun --standalone --nproc-per-node 2 fsdp2.py`. Needs PyTorch 2.6 or later."""
+"""An EMA of a model that FSDP2 shards: `torchrun --standalone --nproc-per-node 2 fsdp2.py`."""
 
 import emad.torch
 import torch

@@ -6,12 +6,12 @@
 #   micromamba activate emad
 #   pip install client/python                               # or PYTHON -m pip install ..., for the Python that you train with
 #
-# `make wheel` builds with the same packages. The version of Python is one for which `make demo` gets PyTorch.
+# `make wheel` builds with the same packages.
 # NNG 2 has another API.
 name: emad
 channels: [conda-forge]
 dependencies:
-  - python=3.14
+  - python=3.15
   - pip
   - make
   - pkg-config

@@ -20,6 +20,8 @@ cat >"$tree/debian/changelog" <<-END
 
 	 -- emad maintainers <maintainers@emad.example>  $(date -R)
 END
+# Debian 12's Python is too old for python3-emad, so it gets only the other packages.
+/usr/bin/python3 -c 'import sys; sys.exit(sys.version_info < (3, 12))' || export DEB_BUILD_PROFILES=nopython
 (cd "$tree" && DEB_BUILD_OPTIONS=noautodbgsym dpkg-buildpackage --build=binary --no-sign) >build/deb/log 2>&1 || { tail -n 40 build/deb/log >&2; exit 1; }
 rm -rf "$tree"
 lintian --allow-root --fail-on error build/deb/*.changes

@@ -2,7 +2,7 @@
 #
 # Types the first commands under a heading of README.md on a fresh Debian, as they stand there.
 #
-#   readme.sh [-u] RELEASE HEADING[,NEXT] [PACKAGE...]     for example: readme.sh bookworm Install,Use python3-venv
+#   readme.sh [-u] RELEASE HEADING[,NEXT] [PACKAGE...]     for example: readme.sh trixie Install,Use python3-venv
 #
 #   NEXT        a section of which every block is then typed in the same shell, each Python block as a program of its own
 #   PACKAGE...  are there already, as are git and make

@@ -16,7 +16,7 @@ import zoo
 from conftest import WAIT_SECONDS
 from ema_classes import KINDS, Training, plain
 from emad._push.fences import fence_all
-from test_zoo import CASES, assert_agrees, pytestmark  # noqa: F401  # the originals need the same PyTorch here
+from test_zoo import CASES, assert_agrees
 
 PAIRS = [
     pytest.param(first, second, marks=[] if index % 7 == 1 else [pytest.mark.long], id=f"{first.name}-{second.name}")

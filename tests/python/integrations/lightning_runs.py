@@ -32,7 +32,6 @@ from lightning_package import Callback, ModelCheckpoint, fabric, pl
 ModelParallelStrategy = getattr(pl.strategies, "ModelParallelStrategy", None)
 SCHEDULE = "averaged-model:decay=0.75,use_buffers=1"
 BATCHES, ACCUMULATED = 4, 2
-REVALIDATED = int(pl.__version__.startswith("2.2."))  # that release validates one batch again when it resumes
 
 
 class Net(pl.LightningModule):
@@ -209,7 +208,7 @@ def compare(kind: str, folder: Path) -> None:
         assert callback.checked_count
         found.append(net.losses)
         profiles.append([values_of(f"{kind}/{name}", profile) for profile in ("ema", "slow")])
-    assert found[1][REVALIDATED:] == found[0][BATCHES:], found
+    assert found[1] == found[0][BATCHES:], found
     assert profiles[0] == profiles[1], kind
     print(kind, *found[0], flush=True)
 

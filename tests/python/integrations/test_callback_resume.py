@@ -31,7 +31,7 @@ import emad.transformers
 from conftest import IMPORT_PATH, WAIT_SECONDS
 from emad._adapters.for_callbacks import CallbackEMA
 from lightning_package import ModelCheckpoint, pl
-from lightning_runs import REVALIDATED, ModelParallelStrategy, Net, Sharded
+from lightning_runs import ModelParallelStrategy, Net, Sharded
 from ranks import run_ranks
 from resume_cases import EVERY, Bench, Case, barrier, pairwise, pairwise_by_chance
 from test_transformers import CONFIG, needs_ranks_on_cpus, texts
@@ -159,9 +159,7 @@ class CallbackBench(Bench):
         if self.is_first:
             profiles, scores, best = self._outcome(name)
             assert profiles == expected[0], case
-            assert (
-                scores == expected[1][case.daemon == "absent" and not (case.kind == "lightning" and REVALIDATED) :]
-            ), case
+            assert scores == expected[1][case.daemon == "absent" :], case
             assert best == expected[2] or case.daemon == "absent", case
         barrier()
 

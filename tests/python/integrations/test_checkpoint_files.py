@@ -149,9 +149,7 @@ def assert_equal(found, expected):
 
 
 @pytest.fixture
-def ema(daemon, name, monkeypatch):
-    if transformers.__version__ < "4.47":  # it cannot load its own rng_state.pth with the default of PyTorch 2.6
-        monkeypatch.setenv("TORCH_FORCE_NO_WEIGHTS_ONLY_LOAD", "1")
+def ema(daemon, name):
     return {"name": name, "url": daemon.url}
 
 

@@ -90,7 +90,7 @@ def test_a_training_is_continued_exactly(callback: EMACallback, tmp_path: Path) 
     """Also where the daemon's average is beyond the checkpoint, and from a checkpoint of Lightning's own callback."""
     whole = train(tmp_path / "whole", callback, 3)
     resumed = train(tmp_path / "resumed", callback, 3, resume=tmp_path / "whole" / "epoch=0.ckpt")
-    assert resumed.losses[lightning_runs.REVALIDATED :] == whole.losses[BATCHES:]
+    assert resumed.losses == whole.losses[BATCHES:]
     for part in ("state_dict", "current_model_state"):
         found, expected = (checkpoint(tmp_path / name, 2)[part] for name in ("resumed", "whole"))
         assert all(torch.equal(found[name], expected[name]) for name in expected)

@@ -85,8 +85,7 @@ def averaged(trainer, ema):
 
 
 @pytest.fixture
-def ema(daemon, name, monkeypatch):
-    monkeypatch.setenv("TORCH_FORCE_NO_WEIGHTS_ONLY_LOAD", "1")  # for the rng_state.pth of transformers 4.46
+def ema(daemon, name):
     return {"name": name, "url": daemon.url}
 
 

@@ -33,7 +33,7 @@ def installed_by(tmp_path, purposes, candidates):
 
 
 @needs_dpkg
-@pytest.mark.parametrize(("version", "is_usable"), [("", False), ("1.8.1-4", False), ("1.13.1+dfsg-4", True)])
+@pytest.mark.parametrize(("version", "is_usable"), [("", False), ("1.13.1+dfsg-4", False), ("2.6.0+dfsg-7", True)])
 def test_the_demo_takes_pytorch_from_apt_only_if_that_is_usable(tmp_path, version, is_usable):
     installed = installed_by(tmp_path, ["demo"], {"python3-torch": version})
     assert ("python3-torch" in installed, "python3-venv" in installed) == (is_usable, not is_usable)

@@ -75,7 +75,7 @@ cuda_venv=build/cuda/python
 # The oldest releases that the package supports, as client/python/pyproject.toml names them.
 python_min=3.12
 torch_min=2.6
-oldest_frameworks=(lightning==2.4.0 pytorch-lightning==2.4.0 transformers==4.47.1 accelerate==1.1.1 'setuptools<80')
+oldest_frameworks=(lightning==2.5.0.post0 pytorch-lightning==2.5.0.post0 transformers==4.47.1 accelerate==1.1.1 'setuptools<80')
 declare -A older_hugging_face=(
 	[4.47]='transformers==4.47.1 tokenizers==0.21.0 accelerate==1.1.1 peft==0.13.2 trl==0.12.1'
 	[4.57]='transformers==4.57.6 tokenizers==0.22.1 accelerate==1.11.0 peft==0.18.0 trl==0.25.1'

@@ -11,7 +11,7 @@ from typing import Any
 from .._errors import Error
 from .._warn import UsageWarning, warn
 
-OLDEST = {"lightning": "2.4", "transformers": "4.47"}
+OLDEST = {"lightning": "2.5", "transformers": "4.47"}
 """The oldest framework releases that the callbacks are tested with. Keep them in sync with pyproject.toml."""
 
 

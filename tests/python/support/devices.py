@@ -36,6 +36,7 @@ class Real:
         self._stream = torch.Stream(device=DEVICE)
         self._there = torch.zeros(256 << 20, dtype=torch.uint8, device=DEVICE)
         self._here = torch.empty(self._there.shape, dtype=torch.uint8, pin_memory=True)
+        self.pinned_bytes = self._here.nbytes
 
     @contextlib.contextmanager
     def downloads_held(self):

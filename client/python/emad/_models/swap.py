@@ -17,6 +17,7 @@ import torch
 from .._base.interrupts import finish
 from .._device import upload
 from .._device.accelerator import current_stream, has_streams
+from .._device.graphs import refuse_capture
 from .._device.host_memory import HostCopy, HostMemory
 from .._device.pieces import in_pieces, memory_key, to_cpu
 from .._errors import Error
@@ -49,6 +50,7 @@ class Swap:
             stages: Staging buffers, one of which may be borrowed for the backup.
             on_device: Keep the backup on each tensor's own device, which is faster for a swap in every step.
         """
+        refuse_capture("swap the EMA into a model")
         self._stages = stages
         self._on_device = on_device
         self._stage: HostCopy | None = None
@@ -212,6 +214,7 @@ def write_weights(parameters: Iterable[torch.Tensor], values: Iterable[torch.Ten
 
 def stored_weights(parameters: Iterable[torch.Tensor]) -> list[torch.Tensor]:
     """Returns CPU copies of the parameters, which write_weights() can restore."""
+    refuse_capture("back up the weights")
     given = list(parameters)
     check_gathered(given)
     with Modes(given).training():

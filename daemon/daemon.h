@@ -15,6 +15,7 @@
 #include "daemon/core/http/web.h"
 #include "daemon/core/service/service.h"
 #include "daemon/daemon_log.h"
+#include "daemon/io/idle_cpus.h"
 #include "daemon/io/runtime.h"
 #include "daemon/io/state_directory.h"
 #include "daemon/io/systemd.h"
@@ -60,6 +61,7 @@ struct daemon {
 	uv_check_t turns_check; /* gives the turns, when the loop has received all that has come */
 	struct memory_maker *maker;
 	struct workers *workers;
+	struct idle_cpus idle_cpus;
 	struct work_queue *lookups; /* of users and groups, also for a reload */
 	struct files *files; /* NULL: nothing is kept on disk */
 	struct http *http;   /* NULL: nothing is served by HTTP */

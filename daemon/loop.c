@@ -8,7 +8,25 @@
 #include "daemon/signals.h"
 #include "daemon/sockets.h"
 #include "daemon/threads.h"
+#include "daemon/time_now.h"
 #include "daemon/timers.h"
+
+/* Lends the workers the idle CPUs while a trainer waits for them. */
+static void workers_adjust(struct daemon *daemon)
+{
+	const uint32_t least = (uint32_t)daemon->config->worker_count,
+		       most = (uint32_t)daemon->config->worker_count_max;
+	struct instant now;
+	uint32_t count = 0;
+
+	if (most <= least)
+		return;
+	now = time_now();
+	if (service_delays_training(daemon->service, &now))
+		count = idle_cpus_count(&daemon->idle_cpus, now.monotonic_us);
+	/* If no more threads can be made, those that exist do the work. */
+	(void)workers_allow(daemon->workers, count < least ? least : count < most ? count : most);
+}
 
 static void on_sleep(uv_prepare_t *sleep)
 {
@@ -23,6 +41,7 @@ static void on_sleep(uv_prepare_t *sleep)
 		uv_stop(&daemon->loop);
 	if (!daemon->stopping && !daemon->listening && !service_recovering(daemon->service))
 		sockets_open(daemon);
+	workers_adjust(daemon);
 	workers_help(daemon->workers);
 }
 
@@ -47,5 +66,6 @@ int loop_init(struct daemon *daemon)
 
 void loop_start(struct daemon *daemon)
 {
+	idle_cpus_init(&daemon->idle_cpus, time_now().monotonic_us);
 	(void)uv_prepare_start(&daemon->sleep, on_sleep);
 }

@@ -1,6 +1,7 @@
 /*
  * The event loop. Each time before it sleeps, it sets the timer for what is due next, ends when a stopping service has
- * nothing left to do, opens the sockets when recovery is over, and does a block of a small update itself.
+ * nothing left to do, opens the sockets when recovery is over, adjusts the number of workers, and does a block of a
+ * small update itself.
  */
 #pragma once
 

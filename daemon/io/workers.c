@@ -3,9 +3,11 @@
  */
 #include "daemon/io/workers.h"
 
+#include <assert.h>
 #include <errno.h>
 #include <pthread.h>
 #include <sched.h>
+#include <signal.h>
 #include <stdatomic.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -24,6 +26,7 @@ TAILQ_HEAD(apply_list, apply);
 struct workers {
 	pthread_mutex_t lock;
 	pthread_cond_t cond;
+	pthread_cond_t parked; /* the threads beyond allowed_count wait here */
 	struct apply_list queue; /* guarded by lock; updates that may have blocks left */
 	struct apply_list done;  /* guarded by lock */
 	uint64_t served;         /* guarded by lock; how much the model of the latest block had been served before that block */
@@ -35,8 +38,11 @@ struct workers {
 	bool pulse_ended;           /* guarded by lock; the loop knows that all have given it */
 	void (*wake)(void *context);
 	void *wake_context;
-	uint32_t thread_count;
-	pthread_t threads[];
+	_Atomic uint32_t allowed_count; /* the threads with a lower index take blocks; written with lock */
+	uint32_t index_next;            /* guarded by lock; of the thread that starts next */
+	uint32_t thread_count;          /* written with lock, by the loop thread */
+	uint32_t thread_count_max;      /* loop thread; lowered when no more threads can be made */
+	pthread_t threads[WORKERS_COUNT_MAX];
 };
 
 static void queue_remove(struct workers *workers, struct apply *apply)
@@ -126,7 +132,7 @@ static bool pulse_give(struct workers *workers, uint32_t *pulse_given)
  * Does blocks of an update until none are left, or only one if other updates are under way. Gives the sign of life in between, because
  * a large update takes longer than that may. Returns how many blocks it did.
  */
-static uint32_t blocks_do(struct workers *workers, struct apply *apply, uint32_t *pulse_given)
+static uint32_t blocks_do(struct workers *workers, struct apply *apply, uint32_t index, uint32_t *pulse_given)
 {
 	uint32_t block, count = 0;
 	bool wakes;
@@ -135,6 +141,8 @@ static uint32_t blocks_do(struct workers *workers, struct apply *apply, uint32_t
 		apply_block(apply, block);
 		count++;
 		if (atomic_load_explicit(&workers->queued_count, memory_order_relaxed) > 1)
+			break;
+		if (index >= atomic_load_explicit(&workers->allowed_count, memory_order_relaxed))
 			break;
 		if (atomic_load_explicit(&workers->pulse, memory_order_relaxed) == *pulse_given)
 			continue;
@@ -150,23 +158,25 @@ static uint32_t blocks_do(struct workers *workers, struct apply *apply, uint32_t
 static void *run(void *context)
 {
 	struct workers *workers = context;
-	uint32_t pulse_given = 0;
+	uint32_t pulse_given = 0, index;
 
 	pthread_mutex_lock(&workers->lock);
+	index = workers->index_next++;
 	while (!workers->stopping) {
+		const bool is_allowed = index < workers->allowed_count;
 		bool wakes = pulse_give(workers, &pulse_given);
-		struct apply *apply = queue_next(workers);
+		struct apply *apply = is_allowed ? queue_next(workers) : NULL;
 
 		if (apply) {
 			uint32_t block_count;
 
 			apply->user_count++;
 			pthread_mutex_unlock(&workers->lock);
-			block_count = blocks_do(workers, apply, &pulse_given);
+			block_count = blocks_do(workers, apply, index, &pulse_given);
 			pthread_mutex_lock(&workers->lock);
 			wakes |= leave(workers, apply, block_count);
 		} else if (!wakes) {
-			pthread_cond_wait(&workers->cond, &workers->lock);
+			pthread_cond_wait(is_allowed ? &workers->cond : &workers->parked, &workers->lock);
 		}
 		if (!wakes)
 			continue;
@@ -179,10 +189,58 @@ static void *run(void *context)
 	return NULL;
 }
 
+/* Starts threads until there are so many. With the lock. */
+static int threads_add(struct workers *workers, uint32_t count)
+{
+	sigset_t all, before;
+	char name[32];
+	int error = 0;
+
+	/* A thread inherits the signal mask, and signals are for the loop thread alone. */
+	sigfillset(&all);
+	pthread_sigmask(SIG_SETMASK, &all, &before);
+	while (workers->thread_count < count) {
+		error = pthread_create(&workers->threads[workers->thread_count], NULL, run, workers);
+		if (error)
+			break;
+		snprintf(name, sizeof name, "emad-worker-%u", workers->thread_count);
+		(void)pthread_setname_np(workers->threads[workers->thread_count], name);
+		workers->thread_count++;
+	}
+	pthread_sigmask(SIG_SETMASK, &before, NULL);
+	return -error;
+}
+
+/* With the lock. */
+static void threads_wake_all(struct workers *workers)
+{
+	pthread_cond_broadcast(&workers->cond);
+	pthread_cond_broadcast(&workers->parked);
+}
+
+int workers_allow(struct workers *workers, uint32_t count)
+{
+	int code;
+
+	assert(count > 0 && count <= WORKERS_COUNT_MAX);
+	if (count > workers->thread_count_max)
+		count = workers->thread_count_max;
+	if (count == workers->allowed_count)
+		return 0;
+	pthread_mutex_lock(&workers->lock);
+	code = threads_add(workers, count);
+	if (code)
+		count = workers->thread_count_max = workers->thread_count;
+	workers->allowed_count = count;
+	threads_wake_all(workers);
+	pthread_mutex_unlock(&workers->lock);
+	return code;
+}
+
 int workers_start(uint32_t count, void (*wake)(void *context), void *context, struct workers **ret_workers)
 {
-	struct workers *workers = calloc(1, sizeof *workers + count * sizeof workers->threads[0]);
-	char name[32];
+	struct workers *workers = calloc(1, sizeof *workers);
+	int code;
 
 	if (!workers)
 		return -ENOMEM;
@@ -190,20 +248,16 @@ int workers_start(uint32_t count, void (*wake)(void *context), void *context, st
 	TAILQ_INIT(&workers->done);
 	pthread_mutex_init(&workers->lock, NULL);
 	pthread_cond_init(&workers->cond, NULL);
+	pthread_cond_init(&workers->parked, NULL);
 	workers->pulse_ended = true;
 	workers->served = SERVED_AHEAD;
 	workers->wake = wake;
 	workers->wake_context = context;
-	while (workers->thread_count < count) {
-		int error = pthread_create(&workers->threads[workers->thread_count], NULL, run, workers);
-
-		if (error) {
-			workers_stop(workers);
-			return -error;
-		}
-		snprintf(name, sizeof name, "emad-worker-%u", workers->thread_count);
-		(void)pthread_setname_np(workers->threads[workers->thread_count], name);
-		workers->thread_count++;
+	workers->thread_count_max = WORKERS_COUNT_MAX;
+	code = workers_allow(workers, count);
+	if (code) {
+		workers_stop(workers);
+		return code;
 	}
 	*ret_workers = workers;
 	return 0;
@@ -215,11 +269,12 @@ void workers_stop(struct workers *workers)
 		return;
 	pthread_mutex_lock(&workers->lock);
 	workers->stopping = true;
-	pthread_cond_broadcast(&workers->cond);
+	threads_wake_all(workers);
 	pthread_mutex_unlock(&workers->lock);
 	for (uint32_t i = 0; i < workers->thread_count; i++)
 		pthread_join(workers->threads[i], NULL);
 	pthread_cond_destroy(&workers->cond);
+	pthread_cond_destroy(&workers->parked);
 	pthread_mutex_destroy(&workers->lock);
 	free(workers);
 }
@@ -227,7 +282,7 @@ void workers_stop(struct workers *workers)
 /* Wakes a worker for each block, so that a small model does not wake all threads of a large host. With the lock. */
 static void workers_wake(struct workers *workers, uint32_t block_count)
 {
-	if (block_count >= workers->thread_count) {
+	if (block_count >= workers->allowed_count) {
 		pthread_cond_broadcast(&workers->cond);
 		return;
 	}
@@ -299,7 +354,7 @@ void workers_pulse_begin(struct workers *workers)
 		workers->pulse_ended = false;
 		workers->pulse_given_count = 0;
 		workers->pulse++;
-		pthread_cond_broadcast(&workers->cond);
+		threads_wake_all(workers);
 	}
 	pthread_mutex_unlock(&workers->lock);
 }

@@ -16,10 +16,18 @@
 
 #include "daemon/core/average/apply.h"
 
+enum { WORKERS_COUNT_MAX = 256 };
+
 struct workers;
 
 /* A worker's thread calls wake when workers_poll has something to do. -EAGAIN: threads cannot be made. */
 int workers_start(uint32_t count, void (*wake)(void *context), void *context, struct workers **ret_workers);
+
+/*
+ * Lets so many threads work, also on the updates under way, and starts those that are missing. The others sleep after
+ * the block that each has in hand. -EAGAIN: not all could be started, and no more will be. Loop thread.
+ */
+int workers_allow(struct workers *workers, uint32_t count);
 
 /* Ends the threads after the block that each has in hand. */
 void workers_stop(struct workers *workers);

@@ -75,6 +75,7 @@ struct config {
 	char state_dir[CONFIG_PATH_BYTES_MAX];
 	char segments_dir[CONFIG_PATH_BYTES_MAX];
 	uint64_t worker_count;
+	uint64_t worker_count_max; /* while trainers wait and CPUs are idle; no key sets it */
 	uint64_t log_level; /* an enum event_severity: what is less urgent is not logged */
 	uint64_t stop_timeout_ms;
 	uint64_t end_unused_ms; /* 0: the daemon stays, also unused */

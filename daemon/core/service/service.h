@@ -59,6 +59,9 @@ void service_memory_made(struct service *service, const struct instant *now, str
 /* The workers have finished an update. */
 void service_applied(struct service *service, const struct instant *now, struct apply *apply);
 
+/* Whether a trainer waits for updates to be averaged, or did a moment ago. */
+bool service_delays_training(struct service *service, const struct instant *now);
+
 /* The state directory is on another mount now, which may lack the checkpoints that were written so far. */
 void service_disk_changed(struct service *service, const struct instant *now);
 

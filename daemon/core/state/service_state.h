@@ -92,6 +92,7 @@ struct service {
 	TAILQ_HEAD(, waiting_request) waiting; /* owned; oldest first */
 	struct waiting_request *waiting_spare; /* owned; so that waiting for pushes in turn allocates nothing */
 	uint64_t waiting_due_ms; /* the earliest deadline of a waiting request, or earlier; service_tick makes it exact */
+	uint64_t trainer_waited_ms; /* when a trainer was last seen waiting for an update; 0: not of late */
 	uint64_t instance; /* random */
 	uint64_t model_id_next;
 	uint64_t epoch_next;

@@ -166,7 +166,6 @@ def test_a_state_without_metadata_from_between_two_snapshots_keeps_the_scores(de
 @pytest.mark.quick
 def test_a_large_model_gets_a_second_stage_only_if_one_keeps_the_device_idle(device, own_daemon, name, monkeypatch):
     monkeypatch.setattr(emad._trainer, "_TWO_STAGES_BYTES_MAX", 0)
-    monkeypatch.setattr(emad._device.push, "_STALLS_MAX", 3)
     monkeypatch.setattr(emad._device.push, "_IDLE_SECONDS_MAX", WAIT_SECONDS)
     monkeypatch.setattr(pace, "_WINDOW_SECONDS", float("inf"))
     model = torch.nn.Linear(2048, 2048).to(DEVICE)  # so that the daemon is still averaging when it is asked for a stage

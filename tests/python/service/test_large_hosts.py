@@ -1,16 +1,21 @@
-"""The daemon and the library under a NUMA policy and under a CPU quota."""
+"""The daemon and the library under a NUMA policy, under a CPU quota, and with idle CPUs."""
 
+import contextlib
+import itertools
 import os
 import platform
+import re
 import shutil
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import emad
+import numpy
 import pytest
 from batch_node import TRAINER, BatchNode, Training, end_of
-from conftest import BUILD, DaemonProcess
+from conftest import BUILD, WAIT_SECONDS, DaemonProcess
 
 MODES = {"prefer:0": 1, "bind:0": 2, "interleave:0": 3}
 NUMACTL = """import ctypes, os, sys
@@ -94,5 +99,93 @@ def test_default_thread_counts_respect_a_cpu_quota(tmp_path, one_cpu, settings, 
         with emad.Client(daemon.url) as client:
             assert client.status()["workers"] == workers
         assert int(subprocess.check_output([*one_cpu, sys.executable, "-c", COPIER, daemon.url])) == 0
+    finally:
+        daemon.kill()
+
+
+# The daemon sees 16 CPUs and no quota, whatever the machine has. IDLE_CPUS of them are always idle, the others never.
+SIXTEEN_CPUS = r"""
+#define _GNU_SOURCE
+#include <dlfcn.h>
+#include <sched.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <time.h>
+#include <unistd.h>
+
+int sched_getaffinity(pid_t pid, size_t bytes, cpu_set_t *cpus)
+{
+    memset(cpus, 0, bytes);
+    memset(cpus, 0xff, 2);
+    return 0;
+}
+
+int open64(const char *path, int flags, int mode)
+{
+    int (*next)(const char *, int, ...) = dlsym(RTLD_NEXT, "open64");
+
+    return strcmp(path, "/proc/self/cgroup") ? next(path, flags, mode) : -1;
+}
+
+FILE *fopen64(const char *path, const char *mode)
+{
+    static char text[4096];
+    struct timespec now;
+    int used = 0;
+
+    if (strcmp(path, "/proc/stat"))
+        return ((FILE *(*)(const char *, const char *))dlsym(RTLD_NEXT, "fopen64"))(path, mode);
+    clock_gettime(CLOCK_MONOTONIC, &now);
+    for (int cpu = 0; cpu < 64; cpu++) {
+        const int is_idle = cpu >= 16 || cpu < atoi(getenv("IDLE_CPUS"));
+        const double ticks = is_idle ? (now.tv_sec + now.tv_nsec / 1e9) * sysconf(_SC_CLK_TCK) : 1;
+
+        used += sprintf(text + used, "cpu%d 0 0 0 %.0f 0\n", cpu, ticks);
+    }
+    return fmemopen(text, used, "r");
+}
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("idle", "settings", "grows"),
+    [(16, "", True), (0, "", False), (16, "[daemon]\nworkers=4\n", False)],
+    ids=["idle CPUs", "busy CPUs", "explicit"],
+)
+def test_idle_cpus_get_workers_while_a_trainer_waits(tmp_path, idle, settings, grows):
+    library, aliases = tmp_path / "cpus.so", "-Wl,--defsym=open=open64,--defsym=fopen=fopen64"
+    compiler = ["cc", "-shared", "-fPIC", aliases, "-o", library, "-x", "c", "-", "-ldl"]
+    subprocess.run(compiler, input=SIXTEEN_CPUS, text=True, check=True)
+    daemon = DaemonProcess(tmp_path, settings)
+    variables = f"LD_PRELOAD={library}", f"IDLE_CPUS={idle}", "ASAN_OPTIONS=verify_asan_link_order=0"
+    daemon.start(under=["env", *variables])
+
+    def further_workers():
+        """Maps each worker beyond the first four to how often it has been woken."""
+        found = {}
+        for path in Path(f"/proc/{daemon.process.pid}/task").glob("*/status"):
+            with contextlib.suppress(OSError):  # Another kind of thread has ended.
+                status = dict(line.split(":", 1) for line in path.read_text().splitlines())
+                if re.fullmatch(r"emad-worker-([4-9]|\d\d)", status["Name"].strip()):
+                    found[path] = status["voluntary_ctxt_switches"]
+        return found
+
+    weights, steps = {"w": numpy.ones(2**22, "f4")}, itertools.count(1)
+    try:
+        with emad.Client(daemon.url) as client, client.trainer("net", weights, resume="never") as trainer:
+            deadline = time.monotonic() + (WAIT_SECONDS if grows else 1)
+            while time.monotonic() < deadline and len(further_workers()) < 8:
+                trainer.push(next(steps), weights, wait=True)
+            assert len(further_workers()) in (range(8, 13) if grows else [0])
+            # Once nobody has waited for a while, the further workers sleep through the updates.
+            before = None
+            while grows and before != (before := further_workers()):
+                assert time.monotonic() < deadline
+                for step in itertools.islice(steps, 5):
+                    trainer.push(step, weights)
+                    while client.show("net")["step"] != step:
+                        time.sleep(0.01)
     finally:
         daemon.kill()

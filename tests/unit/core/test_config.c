@@ -308,10 +308,12 @@ START_TEST(what_is_left_open_follows_the_host)
 		config_init(&config, &smaller);
 		config_resolve(&config, &smaller);
 		ck_assert_uint_eq(config.worker_count, rows[i].workers);
+		ck_assert_uint_eq(config.worker_count_max, rows[i].processors < 32 ? rows[i].processors : 32);
 	}
 	config.worker_count = 3;
 	config_resolve(&config, &host);
 	ck_assert_uint_eq(config.worker_count, 3);
+	ck_assert_uint_eq(config.worker_count_max, 3);
 }
 END_TEST
 

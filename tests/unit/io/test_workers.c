@@ -174,6 +174,34 @@ START_TEST(any_number_of_threads_makes_the_same_bits)
 }
 END_TEST
 
+START_TEST(the_number_of_threads_may_change_in_the_middle_of_updates)
+{
+	static struct job jobs[JOBS];
+	uint64_t state = 0x3c6ef372fe94f82b;
+	struct workers *workers;
+	int count = 0;
+
+	jobs_init(jobs, &state);
+	ck_assert_int_eq(workers_start(1, wake, NULL, &workers), 0);
+	for (int round = 0; round < 10; round++) {
+		for (int i = 0; i < JOBS; i++) {
+			memset(jobs[i].target, 0, jobs[i].out.geometry->slot_bytes);
+			workers_submit(workers, &jobs[i].apply);
+			workers_pulse_begin(workers);
+			ck_assert_int_eq(workers_allow(workers, 1 + (uint32_t)random_below(&state, 9)), 0);
+		}
+		await(workers, &count, JOBS * (round + 1));
+		while (!workers_pulse_end(workers))
+			sem_wait(&woken);
+		for (int i = 0; i < JOBS; i++)
+			job_check(&jobs[i]);
+	}
+	workers_stop(workers);
+	for (int i = 0; i < JOBS; i++)
+		job_finish(&jobs[i]);
+}
+END_TEST
+
 START_TEST(updates_one_after_the_other_are_handed_back_each)
 {
 	static struct job job;
@@ -577,6 +605,7 @@ static void await_sleep(const glob_t *threads, long *ret_counts)
 	}
 }
 
+/* In the second case only two of the threads are allowed to work. */
 START_TEST(a_small_update_wakes_a_worker_for_each_block)
 {
 	enum { WORKER_COUNT = 32, BLOCK_COUNT = 3, THREAD_COUNT_MAX = 2 * WORKER_COUNT };
@@ -588,6 +617,7 @@ START_TEST(a_small_update_wakes_a_worker_for_each_block)
 
 	paced_init(&paced, 1, BLOCK_COUNT, false);
 	ck_assert_int_eq(workers_start(WORKER_COUNT, wake, NULL, &workers), 0);
+	ck_assert_int_eq(workers_allow(workers, _i ? 2 : WORKER_COUNT), 0);
 	ck_assert_int_eq(glob("/proc/self/task/*/status", 0, NULL, &threads), 0);
 	ck_assert_uint_le(threads.gl_pathc, THREAD_COUNT_MAX);
 	await_sleep(&threads, before);
@@ -599,7 +629,7 @@ START_TEST(a_small_update_wakes_a_worker_for_each_block)
 	await_sleep(&threads, after);
 	for (size_t i = 0; i < threads.gl_pathc; i++)
 		woken_count += after[i] != before[i];
-	ck_assert_int_eq(woken_count, BLOCK_COUNT);
+	ck_assert_int_eq(woken_count, _i ? 2 : BLOCK_COUNT);
 	globfree(&threads);
 	workers_stop(workers);
 	paced_finish(&paced);
@@ -640,6 +670,7 @@ int main(void)
 
 	tcase_add_checked_fixture(tcase, setup, teardown);
 	tcase_add_loop_test(tcase, any_number_of_threads_makes_the_same_bits, 1, 6);
+	tcase_add_test(tcase, the_number_of_threads_may_change_in_the_middle_of_updates);
 	tcase_add_test(tcase, updates_one_after_the_other_are_handed_back_each);
 	tcase_add_test(tcase, a_copy_needs_no_plan);
 	tcase_add_test(tcase, an_update_without_elements_is_done_at_once);
@@ -651,7 +682,7 @@ int main(void)
 	                    sizeof shares / sizeof shares[0]);
 	tcase_add_test(tcase, of_updates_under_way_the_smallest_is_done_first_whenever_it_came);
 	tcase_add_test(tcase, the_loop_does_one_block_of_an_update_that_is_alone);
-	tcase_add_test(tcase, a_small_update_wakes_a_worker_for_each_block);
+	tcase_add_loop_test(tcase, a_small_update_wakes_a_worker_for_each_block, 0, 2);
 	tcase_add_test(tcase, stopping_does_not_wait_for_signs_of_life);
 	tcase_add_test(tcase, threads_that_cannot_be_made_are_an_error);
 	return run_suite(suite_of(tcase));

@@ -58,7 +58,29 @@ START_TEST(the_narrowest_quota_counts_in_whole_cpus)
 		file_write(root, row->files[i][0], row->files[i][1]);
 	file_write(root, "cgroup", row->process);
 	(void)snprintf(process, sizeof process, "%s/cgroup", root);
-	ck_assert_uint_eq(cpu_quota(process, root), row->cpu_count);
+	ck_assert_uint_eq(cpu_quota(process, root).cpu_count, row->cpu_count);
+	ck_assert_int_eq(directory_remove(root), 0);
+}
+END_TEST
+
+START_TEST(the_use_is_that_of_the_group_with_the_quota)
+{
+	char root[] = "/tmp/emad-quota-XXXXXX", process[64];
+
+	ck_assert_ptr_nonnull(mkdtemp(root));
+	(void)snprintf(process, sizeof process, "%s/cgroup", root);
+	file_write(root, "cgroup", "0::/pod/job\n");
+	file_write(root, "pod/cpu.max", "400000 100000");
+	file_write(root, "pod/job/cpu.max", "400000 100000");
+	file_write(root, "pod/job/cpu.stat", "usage_usec 5\n");
+	ck_assert_uint_eq(cpu_quota(process, root).used_us, UINT64_MAX);
+	file_write(root, "pod/cpu.stat", "usage_usec 70\nuser_usec 60\n");
+	ck_assert_uint_eq(cpu_quota(process, root).used_us, 70);
+	file_write(root, "cgroup", "3:cpu,cpuacct:/job\n");
+	file_write(root, "cpu/job/cpu.cfs_quota_us", "30000");
+	file_write(root, "cpu/job/cpu.cfs_period_us", "10000");
+	file_write(root, "cpuacct/job/cpuacct.usage", "9000\n");
+	ck_assert_uint_eq(cpu_quota(process, root).used_us, 9);
 	ck_assert_int_eq(directory_remove(root), 0);
 }
 END_TEST
@@ -68,5 +90,6 @@ int main(void)
 	TCase *tcase = tcase_create("cpu_quota");
 
 	tcase_add_loop_test(tcase, the_narrowest_quota_counts_in_whole_cpus, 0, COUNT(rows));
+	tcase_add_test(tcase, the_use_is_that_of_the_group_with_the_quota);
 	return run_suite(suite_of(tcase));
 }

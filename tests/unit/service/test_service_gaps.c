@@ -170,6 +170,27 @@ START_TEST(decays_that_take_long_are_left_to_the_workers)
 }
 END_TEST
 
+START_TEST(a_waiting_trainer_is_remembered_for_a_moment)
+{
+	uint64_t number;
+
+	started("ema=constant", 10);
+	fake_host_pass(&host, 3000);
+	host.prompt = false;
+	fake_host_expect(&host, fake_trainer_push(&trainers[0], 11, 0, false), 0);
+	ck_assert(!service_delays_training(host.service, &host.now));
+	number = fake_trainer_flush(&trainers[0], 60000);
+	fake_host_pass(&host, 10000);
+	ck_assert(service_delays_training(host.service, &host.now));
+	fake_host_apply(&host);
+	fake_host_expect(&host, number, 0);
+	fake_host_pass(&host, 1000);
+	ck_assert(service_delays_training(host.service, &host.now));
+	fake_host_pass(&host, 2000);
+	ck_assert(!service_delays_training(host.service, &host.now));
+}
+END_TEST
+
 START_TEST(schedules_that_span_steps_may_leave_any_out)
 {
 	const uint64_t far = UINT64_C(1) << 40;
@@ -431,6 +452,7 @@ int main(void)
 	tcase_add_test(gaps, the_largest_gap_is_a_million_calls);
 	tcase_add_test(gaps, a_mean_spans_any_gap);
 	tcase_add_loop_test(gaps, decays_that_take_long_are_left_to_the_workers, 0, 2);
+	tcase_add_test(gaps, a_waiting_trainer_is_remembered_for_a_moment);
 	tcase_add_loop_test(gaps, schedules_that_span_steps_may_leave_any_out, 0, 2);
 	tcase_add_test(gaps, one_profile_that_counts_calls_is_enough_to_refuse_a_gap);
 	tcase_add_test(gaps, a_refused_snapshot_leaves_its_call_to_the_next);

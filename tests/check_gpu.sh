@@ -3,7 +3,7 @@
 #
 #   tests/check_gpu.sh emulated   `make check-cuda`: on tests/python/emulated_cuda, with the PYTHON of `tests/setup.sh cuda`
 #   tests/check_gpu.sh            `make check-gpu`: on real GPUs, and then the benchmark. PYTHON must have a PyTorch for CUDA, 2.9 or
-#                                 later, and pytest. Tests of frameworks that it lacks are skipped.
+#                                 later, pytest and timm. Tests and trainings of frameworks that it lacks are skipped.
 set -eu
 cd "$(dirname "$0")/.."
 
@@ -50,9 +50,9 @@ mkdir -p build/bench
 verdict=passed
 device_tests cuda || verdict=FAILED
 # Not in a pipe, which would hide its exit status.
-echo "check-gpu: measuring, which takes about three minutes"
-"$PYTHON" tests/bench/measure_gpu.py --device cuda >build/bench/gpu.md || verdict="$verdict; the benchmark FAILED"
+echo "check-gpu: measuring, which takes about ten minutes"
+"$PYTHON" tests/bench/measure_gpu.py --write >build/bench/gpu.md || verdict="$verdict; the benchmark FAILED"
 printf '\nDevice tests: %s\n' "$verdict" >>build/bench/gpu.md
-printf '\nPlease paste this into your report. It is also in build/bench/gpu.md.\n\n'
+printf '\nPlease paste this into your report. It is also in build/bench/gpu.md, and the tables in tests/bench/RESULTS.md.\n\n'
 cat build/bench/gpu.md
 [ "$verdict" = passed ]

@@ -70,7 +70,10 @@ newest=("${requirements[0]}" safetensors numpy scikit-learn pytest pyyaml tokeni
 newest+=(tyro==1.0.17 typeguard==4.8.0 einops==0.8.2 grain==0.2.18 renderers==0.1.12 attn-gym==0.0.17 httpx pillow psutil)
 newest_alone=(torchtitan==0.4.0 megatron-core==0.21.0 spmd_types==0.3.1 torch_checkpointing==0.1.1 torch_remat==0.2.2)
 # The emulated CUDA runtime is compiled with the headers in NVIDIA's wheels. PyTorch's requirements lack one of these wheels.
-cuda_requirements=("${requirements[0]}" nvidia-cuda-crt==13.2.86 safetensors numpy pytest "${frameworks[@]:0:4}" "${sharder_needs[@]}")
+cuda_requirements=("${requirements[0]}" nvidia-cuda-crt==13.2.86 safetensors numpy pytest "${frameworks[@]:0:4}" "${sharder_needs[@]}"
+	pillow requests)
+# What the GPU benchmark's trainings import besides. It has a folder to itself, as `tested` has.
+cuda_bench=(ultralytics==8.4.277 "${tested_needs[0]}" opencv-python-headless==5.1.0.95)
 cuda_venv=build/cuda/python
 # The oldest releases that the package supports, as client/python/pyproject.toml names them.
 python_min=3.12
@@ -432,12 +435,13 @@ coverage() {
 
 cuda() {
 	local alone=("$sharder" "${peers[@]}" "${originals[0]}") install=("$cuda_venv/bin/python" -m pip -q install --no-compile)
-	if [ "$(cat "$cuda_venv/complete" 2>/dev/null)" != "${cuda_requirements[*]} ${alone[*]}" ]; then
+	if [ "$(cat "$cuda_venv/complete" 2>/dev/null)" != "${cuda_requirements[*]} ${alone[*]} ${cuda_bench[*]}" ]; then
 		say "installing ${cuda_requirements[0]} for CUDA and the frameworks into $cuda_venv: 3 GB to download, 6 GB on the disk, some minutes"
 		environment_create $cuda_venv "$(cat .python-version)"
 		"${install[@]}" "${cuda_requirements[@]}" >&2 </dev/null
 		"${install[@]}" --no-deps --no-build-isolation "${alone[@]}" >&2 </dev/null
-		echo "${cuda_requirements[*]} ${alone[*]}" >"$cuda_venv/complete"
+		"${install[@]}" --no-deps --target "$cuda_venv/bench" "${cuda_bench[@]}" >&2 </dev/null
+		echo "${cuda_requirements[*]} ${alone[*]} ${cuda_bench[*]}" >"$cuda_venv/complete"
 	fi
 	echo "$PWD/$cuda_venv/bin/python"
 }

@@ -51,7 +51,8 @@ import rows_tensors  # noqa: E402
 import rows_trainer  # noqa: E402
 import rows_updates  # noqa: E402
 import rows_whole_run  # noqa: E402
-from stand import Daemon, Row  # noqa: E402
+import rows_workers  # noqa: E402
+from stand import RESULTS, Daemon, Row, processor_name  # noqa: E402
 
 
 def wide_rows(quick: bool) -> List[Row]:
@@ -72,6 +73,7 @@ GROUPS: Dict[str, Callable[[bool], List[Row]]] = {
     "calls": rows_calls.rows,
     "tensors": rows_tensors.rows,
     "throughput": rows_updates.throughput,
+    "workers": rows_workers.rows,
     "visible": rows_updates.visible,
     "checkpoints": rows_updates.checkpoints,
     "views": rows_service.views,
@@ -97,7 +99,7 @@ TITLES = {
     "c": "A training loop in C",
     "teacher": "A training that needs the average in each step", "tensors": "Processor time with many tensors",
     "calls": "Processor time of the calls around training",
-    "throughput": "Updates", "visible": "Until readers see it",
+    "throughput": "Updates", "workers": "Idle CPUs", "visible": "Until readers see it",
     "checkpoints": "Checkpoints", "views": "Views", "recovery": "Starts", "memory": "Memory", "fair": "Several models",
     "shared": "Several users",
     "flat": "By size", "ranks": "Processor time of sharded models",
@@ -106,7 +108,6 @@ TITLES = {
     "sweep": "The runs of a sweep",
 }  # fmt: skip
 IN_FULL = ("steps", "run", "host", "c")  # groups whose rows without a goal are on the page, too
-RESULTS = ROOT / "tests" / "bench" / "RESULTS.md"
 MARKS = ("<!-- measured: begin -->\n", "<!-- measured: end -->\n")
 SECTION = re.compile(r"^\| \*\*(.+?)\*\* .*\n((?:\| [^*].*\n)*)", re.MULTILINE)  # a group's title on the page, and its rows
 
@@ -194,13 +195,8 @@ def results_write(kept: dict) -> None:
 
 
 def machine() -> dict:
-    model = "unknown"
-    for line in Path("/proc/cpuinfo").read_text().splitlines():
-        if line.startswith("model name"):
-            model = line.split(":", 1)[1].strip()
-            break
     return {
-        "processor": model,
+        "processor": processor_name(),
         "processors": os.cpu_count(),
         "linux": platform.release(),
         "torch": torch.__version__,

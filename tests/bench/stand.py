@@ -26,6 +26,7 @@ import emad
 
 ROOT = Path(__file__).resolve().parents[2]
 BUILD = ROOT / "build" / os.environ.get("BUILD", "release")
+RESULTS = ROOT / "tests" / "bench" / "RESULTS.md"
 WAIT_SECONDS = 240  # for what must come
 NOISY = 1.5  # the upper quartile over the lower one
 ROUNDS_MIN = 3
@@ -349,6 +350,11 @@ def transformer(blocks: int = 48, width: int = 672, words: int = 12000) -> torch
     return torch.nn.Sequential(
         torch.nn.Embedding(words, width), *(block() for _ in range(blocks)), torch.nn.LayerNorm(width)
     )
+
+
+def processor_name() -> str:
+    found = re.search(r"^model name\s*: (.+)", Path("/proc/cpuinfo").read_text(), re.M)
+    return found[1] if found else "unknown"
 
 
 def seconds_of(call: Callable[[], object]) -> float:

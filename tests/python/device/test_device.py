@@ -2,8 +2,10 @@
 
 import contextlib
 import gc
+import os
 import signal
 import subprocess
+import sys
 import threading
 import time
 import warnings
@@ -13,7 +15,6 @@ import pytest
 from conftest import WAIT_SECONDS, in_time
 from ports import free_port
 from test_network import running
-from warm_python import warm_python
 
 torch = pytest.importorskip("torch")
 
@@ -21,7 +22,6 @@ import devices
 import emad.torch
 from devices import (
     DEVICE,
-    KIND,
     Training,
     differences,
     load_zeros,
@@ -545,14 +545,21 @@ ema._engine.pusher._device.drain = interrupted
 
 
 @pytest.mark.long
-@not_real
-def test_the_measurement_for_gpus_runs(device):
-    program = Path(__file__).parents[2] / "bench" / "measure_gpu.py"
-    small = ["--device", KIND, "--parameters", "1e4", "--batch", "2", "--seconds", "0.01"]
-    done = subprocess.run([warm_python(), program, *small], check=False, capture_output=True, text=True)
+@devices.emulated_only
+@pytest.mark.parametrize("chosen", [["--emas", "emad"], ["LoRA-1B"]], ids=["each training", "each EMA"])
+def test_the_measurement_for_gpus_writes_its_tables(device, tmp_path, chosen):
+    bench, page = Path(__file__).parents[2] / "bench", tmp_path / "RESULTS.md"
+    page.write_text(before := (bench / "RESULTS.md").read_text())
+    # tests/setup.sh keeps these libraries apart, because Transformers changes where it finds torchvision.
+    environment = os.environ | {"PYTHONPATH": str(Path(sys.prefix, "bench"))}
+    command = [sys.executable, bench / "measure_gpu.py", "--tiny", "--write", page, *chosen]
+    done = subprocess.run(command, check=False, capture_output=True, text=True, env=environment)
     assert done.returncode == 0, done.stderr
-    assert "Wrong snapshots: 0 of 10" in done.stdout
-    assert "checked" not in done.stdout  # no warning of that EMA
+    assert "left out" not in done.stdout
+    rows = [line for line in done.stdout.splitlines() if "`item()`" in line]
+    assert (len(rows), rows[0].count("|")) == ((7, 6) if "--emas" in chosen else (1, 10))
+    head, tail = before.partition("<!-- gpu: begin -->\n")[0], before.partition("<!-- gpu: end -->\n")[2]
+    assert page.read_text() == f"{head}<!-- gpu: begin -->\n{done.stdout}<!-- gpu: end -->\n{tail}"
 
 
 def test_what_a_process_holds_of_a_sharded_model_is_averaged_from_the_device(device, client, name, one_process):

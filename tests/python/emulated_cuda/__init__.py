@@ -17,7 +17,6 @@ import importlib.metadata
 import os
 import subprocess
 import sys
-import sysconfig
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -70,7 +69,7 @@ class Emulated:
 
 def build(target: str) -> Path:
     """Compiles RUNTIME or "values.so", unless the environment has it of these sources. The headers come from NVIDIA's wheels."""
-    packages = Path(sysconfig.get_path("purelib"))
+    packages = Path(importlib.metadata.distribution("torch").locate_file(""))
     if target == RUNTIME:
         sources = sorted(set(HERE.glob("*.?pp")) - {HERE / "values.cpp"})
         options = ["-pthread", f"-Wl,-soname,{RUNTIME}"]
@@ -106,6 +105,8 @@ def load() -> Emulated:
 
     library = ctypes.CDLL(RUNTIME, mode=os.RTLD_NOLOAD | os.RTLD_NOW)
     torch.backends.cudnn.enabled = False
+    for enable in "flash", "mem_efficient", "cudnn":  # The CPU has no counterparts of these kernels for attention.
+        getattr(torch.backends.cuda, f"enable_{enable}_sdp")(False)
     ctypes.CDLL(str(build("values.so"))).emulated_values_begin()
     atexit.register(library.emulated_drain)
     return Emulated(library)

@@ -3,6 +3,7 @@
 // memory. The queued job holds addresses and no tensors, as a kernel does: memory that is freed too early gives wrong
 // values.
 #include <ATen/core/dispatch/Dispatcher.h>
+#include <ATen/ops/convolution.h>
 #include <ATen/ops/from_blob.h>
 #include <c10/core/InferenceMode.h>
 #include <c10/cuda/CUDAStream.h>
@@ -138,7 +139,20 @@ struct Silent : c10::WarningHandler {
 	}
 };
 
+// Only CUDA has an operator of its own for this.
+at::Tensor depthwise(const at::Tensor &input, const at::Tensor &weight, at::IntArrayRef,
+		     const std::optional<at::Tensor> &bias, at::IntArrayRef stride, at::IntArrayRef padding,
+		     at::IntArrayRef dilation)
+{
+	return at::convolution(input, weight, bias, stride, padding, dilation, false, {0, 0}, input.size(1));
+}
+
 } // namespace
+
+TORCH_LIBRARY_IMPL(aten, CPU, library)
+{
+	library.impl("_conv_depthwise2d", depthwise);
+}
 
 extern "C" void emulated_values_begin()
 {

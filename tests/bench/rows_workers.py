@@ -1,0 +1,68 @@
+"""What the daemon makes of idle CPUs while a trainer waits for it, and what that costs a busy neighbor.
+
+The peer is a daemon with a fixed workers=, as many as the default has while nobody waits. On up to four CPUs both are
+the same.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+from stand import Daemon, Goal, Pushed, Row, compared, tensors
+
+
+@contextlib.contextmanager
+def loaders(count: int) -> Iterator[Callable[[], float]]:
+    """Keeps so many processes busy, and yields a function that returns the CPU seconds that they have had."""
+    busy = [subprocess.Popen([sys.executable, "-S", "-c", "while True: pass"]) for _ in range(count)]
+
+    def seconds() -> float:
+        stats = (Path(f"/proc/{one.pid}/stat").read_text().rpartition(")")[2].split() for one in busy)
+        return sum(int(fields[11]) + int(fields[12]) for fields in stats) / os.sysconf("SC_CLK_TCK")
+
+    try:
+        yield seconds
+    finally:
+        for one in busy:
+            one.kill()
+            one.wait()
+
+
+def rates(pushed: Pushed, parameters: int, loaded: Callable[[], float], seconds: float) -> tuple[float, float]:
+    """Pushes for so long, and returns the G parameters a second of the averaging, and the CPUs that the loaders had."""
+
+    def averaging() -> list[float]:
+        end, times = time.monotonic() + seconds, []
+        while not times or time.monotonic() < end:
+            times.append(pushed.push()[0])
+        return times
+
+    averaging()  # The daemon finds out how many CPUs are idle.
+    began, before = time.monotonic(), loaded()
+    times = averaging()
+    return parameters * len(times) / sum(times) / 1e9, (loaded() - before) / (time.monotonic() - began)
+
+
+def rows(quick: bool) -> list[Row]:
+    parameters, seconds, round_count = (1 << 20, 0.05, 1) if quick else (1 << 27, 0.6, 3)
+    weights, cpu_count, found = tensors(parameters, 100), len(os.sched_getaffinity(0)), []
+    with Daemon() as default, Daemon(workers=(fixed_count := default.client.status()["workers"])) as fixed:
+        pair, peer = [Pushed(daemon, "net", weights) for daemon in (default, fixed)], f"workers={fixed_count}"
+        for count in 0, cpu_count // 2, cpu_count:
+            with loaders(count) as loaded:
+                taken = [[rates(pushed, parameters, loaded, seconds) for pushed in pair] for _ in range(round_count)]
+            (ours, our_loaders), (theirs, their_loaders) = (zip(*side) for side in zip(*taken))
+            what = f"averaging beside {count} busy processes"
+            found.append(compared("workers", what, "G parameters/s", ours, peer, theirs, Goal(least=0.95)))
+            if count:
+                what = f"those {count} processes meanwhile"
+                found.append(compared("workers", what, "CPUs", our_loaders, peer, their_loaders, Goal(least=0.95)))
+        for pushed in pair:
+            pushed.close()
+    return found

@@ -3,6 +3,7 @@
  */
 #include "daemon/loop.h"
 
+#include "daemon/io/common/keeper.h"
 #include "daemon/io/workers.h"
 #include "daemon/peer_access.h"
 #include "daemon/signals.h"
@@ -28,6 +29,19 @@ static void workers_adjust(struct daemon *daemon)
 	(void)workers_allow(daemon->workers, count < least ? least : count < most ? count : most);
 }
 
+void loop_serve(struct daemon *daemon)
+{
+	if (daemon->stopping || daemon->listening || service_recovering(daemon->service))
+		return;
+	if (!keeper_gives_up()) {
+		sockets_open(daemon);
+		return;
+	}
+	daemon_log_say(&daemon->daemon_log, EVENT_WARNING,
+		       "the daemon fails again and again, so this one only writes the EMAs to disk");
+	signals_stop(daemon);
+}
+
 static void on_sleep(uv_prepare_t *sleep)
 {
 	struct daemon *daemon = sleep->data;
@@ -39,8 +53,7 @@ static void on_sleep(uv_prepare_t *sleep)
 	daemon->ends_idle = daemon->stopping && service_idle(daemon->service);
 	if (daemon->ends_idle)
 		uv_stop(&daemon->loop);
-	if (!daemon->stopping && !daemon->listening && !service_recovering(daemon->service))
-		sockets_open(daemon);
+	loop_serve(daemon);
 	workers_adjust(daemon);
 	workers_help(daemon->workers);
 }

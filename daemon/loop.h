@@ -12,3 +12,6 @@ int loop_init(struct daemon *daemon);
 
 /* Has the loop do all this before it sleeps, from now on. */
 void loop_start(struct daemon *daemon);
+
+/* Opens the sockets once the models are recovered. If the keeper gives up, it saves the models instead. */
+void loop_serve(struct daemon *daemon);

@@ -12,6 +12,7 @@
 #include "daemon/core/config/network.h"
 #include "daemon/deadline.h"
 #include "daemon/io/attach.h"
+#include "daemon/io/common/keeper.h"
 #include "daemon/io/http/http.h"
 #include "daemon/io/network/transport.h"
 #include "daemon/io/threads_check.h"
@@ -232,6 +233,7 @@ void sockets_open(struct daemon *daemon)
 		uv_stop(&daemon->loop);
 		return;
 	}
+	keeper_note_serving();
 	snprintf(text, sizeof text, "emad " EMAD_VERSION " serves at ipc://%s/emad.sock: %" PRIu64 " workers, %s kernels, "
 	         "at most %.1f GiB of shared memory%s", daemon->runtime.path, daemon->config->worker_count, kernel_best()->name,
 	         (double)daemon->config->settings.memory_bytes_max / (double)(UINT64_C(1) << 30), daemon->few_files);

@@ -87,8 +87,7 @@ static int renew(struct daemon *daemon, struct reason *reason)
 
 	if (code)
 		return code;
-	if (daemon->upkeep.has_log)
-		log_file_renew(daemon->runtime.path);
+	log_file_renew();
 	users = users_file_renew(&daemon->users, reason);
 	if (users < 0)
 		return users;
@@ -125,7 +124,6 @@ void upkeep_start(struct daemon *daemon)
 	struct upkeep *upkeep = &daemon->upkeep;
 	const uint64_t every_ms = daemon->users.fd >= 0 ? PER_USER_EVERY_MS : EVERY_MS;
 
-	upkeep->has_log = log_file_is_current(daemon->runtime.path);
 	(void)filesystem_recall(daemon->runtime.path, daemon->state_dir, upkeep->mount_point);
 	(void)uv_timer_init(&daemon->loop, &upkeep->timer);
 	upkeep->timer.data = daemon;

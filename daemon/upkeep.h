@@ -17,7 +17,6 @@ struct upkeep {
 	uv_timer_t timer;
 	uv_poll_t page;             /* accepts connections at page_fd */
 	int page_fd;                /* replaces the page's socket after that was removed; -1: it was not */
-	bool has_log;               /* standard error is the log file in the runtime directory */
 	char mount_point[PATH_MAX]; /* what filesystem_remember had noted at the start; "": nothing */
 	struct reason failure;      /* of the last round, so that the log does not repeat it */
 };

@@ -4,6 +4,7 @@
 import contextlib
 import json
 import os
+import resource
 import select
 import signal
 import subprocess
@@ -14,7 +15,7 @@ from pathlib import Path
 import emad
 import pytest
 from c_ranks import Job, host  # noqa: F401
-from conftest import SUPPORT, WAIT_SECONDS, chance, sampled, stand_still, wait_gone
+from conftest import BUILD, SUPPORT, WAIT_SECONDS, chance, sampled, stand_still, wait_gone
 from life_cycle_checks import wait_until
 from outage_job import READ_EVERY, STEPS, Disturber
 from ports import free_port
@@ -311,14 +312,39 @@ def test_the_keeper_passes_sigterm_on(user, emactl):
 
 
 @LONG
-def test_the_keeper_gives_up_in_a_loop_of_crashes(user, emactl):
-    _, keeper = started(user, emactl)
-    killed = set()
-    with contextlib.suppress(FileNotFoundError, ProcessLookupError):
-        while Path(f"/proc/{keeper}/stat").read_text().rpartition(")")[2].split()[0] != "Z":
-            for pid in set(Path(f"/proc/{keeper}/task/{keeper}/children").read_text().split()) - killed:
-                killed.add(pid)
-                os.kill(int(pid), signal.SIGKILL)
-            assert len(killed) <= 8
-            time.sleep(0.01)
-    assert len(killed) == 8 and started(user, emactl)[1] != keeper
+@pytest.mark.parametrize(("number", "count"), [(signal.SIGKILL, 12), (signal.SIGSEGV, 9)], ids=["kills", "crashes"])
+def test_the_keeper_drops_no_ema_while_the_job_makes_no_update(script, user, number, count):
+    """After the crashes it gives up, but writes the EMA to disk first. The first daemon has averaged an update."""
+    job = script()
+    assert job("push(2)") == "applied"
+    keeper = parent_of(int(job("client.ping().pid")))
+    for _ in range(count):
+        pid = int(job("client.ping().pid"))
+        resource.prlimit(pid, resource.RLIMIT_CORE, (0, 0))
+        os.kill(pid, number)
+        wait_gone(pid)
+    if number == signal.SIGSEGV:
+        wait_gone(keeper)
+        with emad.Client(f"dir://{user['HOME']}{STATE}") as stored:
+            assert stored.show("net")["step"] == 2
+    assert job("push(3)") == "applied" and job("client.show('net')['updates']") == "3"
+    assert (parent_of(int(job("client.ping().pid"))) == keeper) == (number == signal.SIGKILL)
+
+
+@pytest.mark.parametrize("change", ["rotated", "removed"])
+def test_the_log_and_the_lock_are_right_after_a_restart(script, change):
+    job = script()
+    log, first = Path(job("client.status()['log']")), int(job("client.ping().pid"))
+    if change == "rotated":
+        os.truncate(log, 5 << 20)
+        wait_until(log.with_suffix(".log.1").exists, "the rotation")
+    else:
+        stand_still(first)
+        log.unlink()
+    os.kill(first, signal.SIGKILL)
+    wait_gone(first)
+    second = job("client.ping().pid")
+    assert job("client.status()['log']") == str(log)
+    wait_until(lambda: "serves at" in log.read_text().partition("killed by signal 9")[2], "the lines of both")
+    refused = subprocess.run([BUILD / "emad", "--runtime-dir", log.parent], capture_output=True, text=True, check=False)
+    assert f"another emad, pid {second}:" in refused.stderr

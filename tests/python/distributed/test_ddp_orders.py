@@ -6,6 +6,7 @@ As a program this file is one rank.
 import copy
 import itertools
 import sys
+from unittest import mock
 
 import emad
 import emad.torch
@@ -70,6 +71,21 @@ def each_its_own(prefix):
     torch.nn.init.constant_(model.weight, rank)
     with emad.torch.ModelEMA(model, name=f"{prefix}-{rank}") as ema:
         assert (ema.ema.weight == rank).all()
+
+
+def a_name_for_each_rank(prefix, kind, made_of):
+    rank, inner = torch.distributed.get_rank(), torch.nn.Linear(4, 4)
+    models = {"wrapper": torch.nn.parallel.DistributedDataParallel(inner), "module": inner}
+    name, expected = f"{prefix}-{kind}-{made_of}-of-{rank}", inner.weight.detach().clone()
+    with MAKERS[kind](models[made_of], name) as ema:
+        for _ in range(3):
+            inner.weight.data += rank + 1
+            expected.lerp_(inner.weight.detach(), 0.5)
+            UPDATERS.get(kind, lambda ema, model: ema.update(model))(ema, models["wrapper"])
+        ema.flush()
+        with emad.Client() as client, client.view(name) as view:
+            torch.testing.assert_close(view.tensor("weight" if "weight" in view else "param.0"), expected, msg=name)
+    torch.distributed.barrier()
 
 
 def without_a_name(kind):
@@ -164,6 +180,9 @@ if __name__ == "__main__":
     for case in itertools.product(MAKERS, ("before", "wrapper", "module"), ("all", "rank0"), ("wrapper", "module")):
         train(sys.argv[1], *case)
     each_its_own(sys.argv[1])
+    with mock.patch("emad._group.copies._OTHER_SECONDS", 0.1):
+        for case in itertools.product(MAKERS, ("wrapper", "module")):
+            a_name_for_each_rank(sys.argv[1], *case)
     for kind in MAKERS:
         without_a_name(kind)
         for is_new_job in (True, False):

@@ -44,6 +44,7 @@ static void provisional_set(struct model *model, bool is_provisional)
 	if (!model || model->facts.provisional == is_provisional)
 		return;
 	model->facts.provisional = is_provisional;
+	model->facts.evaluated = false;
 	saved_state_note(model);
 }
 

@@ -7,8 +7,8 @@
  *
  * The note is written before anything is displaced, and lists each run of the name with its newest version
  * (store/undo_note.h). While it exists, checkpoints are marked as provisional, nothing under the name is deleted, and
- * watches wait. The undo deletes what is provisional and not in the note. If the daemon dies too, the next one does
- * that for the first request that names the model.
+ * watches wait. The undo deletes what is provisional and not in the note, but archives a copy that another process has
+ * scored. If the daemon dies too, the next one does that for the first request that names the model.
  *
  * A client holds the note while its job has no registration: between two of them, or because it is a replica that only
  * reads. A job that has outlived its daemon or its network connection only seems dead. So unless the daemon has seen it

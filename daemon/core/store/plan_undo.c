@@ -150,7 +150,8 @@ static void copy_tasks_add(struct store_plan *plan, const struct run_list *runs,
 	if (has_parent)
 		task_add(plan, (struct undo_task){TASK_RESTORE, run->id});
 	task_add(plan, (struct undo_task){TASK_RESTORE, has_parent ? run->parent : undo->noted[0].id});
-	task_add(plan, (struct undo_task){is_needed ? TASK_SET_ASIDE : TASK_DELETE, run->id});
+	if (!summary_of(copy)->evaluated)
+		task_add(plan, (struct undo_task){is_needed ? TASK_SET_ASIDE : TASK_DELETE, run->id});
 }
 
 /* Whether the job has had the run under the name. */

@@ -319,6 +319,9 @@ def test_the_score_of_another_process_does_not_cancel_the_undo(own_daemon, clien
     after = state_of(client, "net")
     assert [step for step, _ in after["scores"].pop("recall", [])] == steps
     after["best"].pop("recall", None)
+    if not steps:  # The score is of an earlier step. It stays with the loaded copy, which is archived.
+        (_, archived), after["archived"] = after["archived"][0], after["archived"][1:]
+        assert archived["scores"]["recall"] == [(3, 1)] and archived["best"]["recall"][0] == 3
     assert after == before
 
 

@@ -18,6 +18,9 @@ START_TEST(well_known_words_give_the_direction)
 	                             "FIDScore", "perplexity", "val_l1", "crps", "bits_per_byte,none", "val/epe", "valMAE", "val_nrmse",
 	                             "MeanAbsoluteError", "dice_loss", "FrechetInceptionDistance", "val/box_loss", "val_loss/dataloader_idx_0", NULL},
 	       SCORE_LOWER);
+	expect((const char *const[]){"val/rec_loss", "val/loss_simple_ema", "val/loss_vlb", "energy_mae", "forces_mae",
+				     "val_energy_per_atom_mae", "stress_rmse", "eval/ctc_loss", NULL},
+	       SCORE_LOWER);
 	expect((const char *const[]){"accuracy", "val acc", "acc,none", "Acc@1", "f1", "metrics/mAP50-95(B)", "bleu", "rougeL", "pass@1",
 	                             "MulticlassAccuracy", "mIoU", "hellaswag/acc_norm", "Accuracy/test", "val/top-1-acc", "exact_match,strict-match", NULL},
 	       SCORE_HIGHER);

@@ -13,6 +13,7 @@ from .._warn import DaemonWarning, warn
 
 # Warn again only after this many updates without a refusal. Otherwise a diverged run would warn at every step.
 _QUIET_UPDATES = 100
+_REFUSED = "an update was refused by the daemon"
 
 _log = logging.getLogger("emad")
 
@@ -62,14 +63,16 @@ class Missed:
         if refused <= self._refused:
             self._quiet += 1
             return
-        is_news = self._quiet >= _QUIET_UPDATES
+        is_news = self.is_news(refused)
         self.mark_reported(refused)
         if is_news:
-            text = cause() or "an update was refused by the daemon"
-            warn(
-                f"'{self.name}': {text}; training continues, and logs at its end how many updates were affected",
-                DaemonWarning,
-            )
+            self.warn(f"{cause() or _REFUSED}; training continues, and logs at its end how many updates were affected")
+
+    def is_news(self, refused: int) -> bool:
+        return refused > self._refused and self._quiet >= _QUIET_UPDATES
+
+    def warn(self, cause: str) -> None:
+        warn(f"'{self.name}': {cause or _REFUSED}", DaemonWarning)
 
     def mark_reported(self, refused: int) -> None:
         """Records that the first `refused` refusals need no further warning."""

@@ -189,6 +189,18 @@ def pytest_runtest_setup(item):
 pytest_runtest_call = pytest_runtest_teardown = pytest_runtest_setup
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item):
+    """Before 2.8, PyTorch's own FSDP2 fails in its first forward pass on a CPU. Ranks show that in their output."""
+    report = yield
+    if report.failed and "'Stream' object has no attribute 'record_event'" in report.longreprtext:
+        import torch
+
+        if torch.__version__ < (2, 8):
+            report.outcome, report.longrepr = "skipped", (str(item.path), 0, "this PyTorch has no FSDP2 on a CPU")
+    return report
+
+
 def pytest_unconfigure():
     """A test that failed may have left a thread that never ends, and Python would wait for it."""
     faulthandler.dump_traceback_later(WAIT_SECONDS, exit=True, file=sys.__stderr__)

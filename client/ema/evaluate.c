@@ -21,9 +21,11 @@ struct emad_watch {
 	struct emad_client *client; /* borrowed until emad_watch_close */
 	char model[MODEL_NAME_BYTES_MAX + 1];
 	struct emad_follow follow;
-	bool awaits_new;         /* The name has had no version since follow.since_us. */
-	struct emad_score taken; /* the version that was opened last; zeros: none */
-	struct emad_view *view;  /* owned; of that version, or NULL */
+	struct emad_backlog *backlog; /* owned; NULL: without EMAD_WATCH_ALL */
+	bool is_over;                 /* The one version of MODEL@STEP has been taken. */
+	bool awaits_new;              /* The name has had no version since follow.since_us. */
+	struct emad_score taken;      /* the version that was opened last; zeros: none */
+	struct emad_view *view;       /* owned; of that version, or NULL */
 };
 
 int emad_watch_open(struct emad_client *client, const char *model, uint64_t every, unsigned flags,
@@ -38,7 +40,7 @@ int emad_watch_open(struct emad_client *client, const char *model, uint64_t ever
 		code = emad_follow_begin(&follow, client, model, every, UINT64_MAX);
 	if (code && code != EMAD_ENOVERSION)
 		return code;
-	if (!ret_watch || (flags & ~(unsigned)EMAD_WATCH_ONLY_NEW))
+	if (!ret_watch || (flags & ~(unsigned)(EMAD_WATCH_ONLY_NEW | EMAD_WATCH_ALL)))
 		return error_set(EMAD_EARGUMENT, "%s", ret_watch ? "unknown flags" : "ret_watch is NULL");
 	watch = malloc(sizeof(*watch));
 	if (!watch)
@@ -47,8 +49,19 @@ int emad_watch_open(struct emad_client *client, const char *model, uint64_t ever
 		.client = client, .follow = follow, .awaits_new = !code && flags & EMAD_WATCH_ONLY_NEW};
 	(void)snprintf(watch->model, sizeof(watch->model), "%s", model);
 	watch->follow.since_us = watch->awaits_new ? follow.news_us + 1 : 0;
+	/* MODEL@STEP has no backlog, because there is only that version. */
+	if (flags & EMAD_WATCH_ALL && follow.due.until == UINT64_MAX &&
+	    (code = emad_backlog_open(&watch->follow, client, model, every, UINT64_MAX, &watch->backlog)) != 0) {
+		free(watch);
+		return code;
+	}
 	*ret_watch = watch;
 	return 0;
+}
+
+struct emad_backlog *emad_watch_backlog(struct emad_watch *watch)
+{
+	return watch ? watch->backlog : NULL;
 }
 
 /* Has a version written to disk, opens it there, and closes `pin`. Without room on disk, it is read in memory. */
@@ -72,7 +85,7 @@ static int version_take(struct emad_watch *watch, struct emad_view *pin)
 	/* This call does wait for it. Otherwise a crash during the evaluation could leave the version without a run. */
 	(void)emad_score(watch->client, watch->model, &version, -1, NULL);
 	watch->taken = version;
-	(void)emad_follow_take(&watch->follow, version.step, version.published_us);
+	watch->is_over = !emad_follow_take(&watch->follow, version.step, version.published_us);
 	return 0;
 }
 
@@ -83,6 +96,8 @@ static int next_once(struct emad_watch *watch, int timeout_ms)
 	struct emad_view *pin;
 	int code = 0;
 
+	if (watch->is_over)
+		return 0;
 	if (watch->awaits_new)
 		code = emad_follow_begin(follow, watch->client, watch->model, follow->due.every, UINT64_MAX);
 	watch->awaits_new = code != 0;
@@ -90,7 +105,8 @@ static int next_once(struct emad_watch *watch, int timeout_ms)
 		(void)usleep(timeout_ms > 0 ? PAUSE_US : 0);
 		return code;
 	}
-	code = emad_follow_next(follow, watch->client, watch->model, NULL, timeout_ms, &pin);
+	code = watch->backlog ? emad_backlog_next(watch->backlog, NULL, timeout_ms, &pin)
+			      : emad_follow_next(follow, watch->client, watch->model, NULL, timeout_ms, &pin);
 	return code == 0 ? version_take(watch, pin) : follow->news == EMAD_FOLLOW_FINISHED ? 0 : code;
 }
 
@@ -151,8 +167,10 @@ int emad_watch_score(struct emad_watch *watch, const char *metric, double value,
 
 void emad_watch_close(struct emad_watch *watch)
 {
-	if (watch)
-		emad_view_close(watch->view);
+	if (!watch)
+		return;
+	emad_view_close(watch->view);
+	emad_backlog_close(watch->backlog);
 	free(watch);
 }
 

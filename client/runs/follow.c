@@ -8,9 +8,12 @@
 #include "client/connection/error.h"
 #include "client/connection/nodes.h"
 #include "client/connection/reports.h"
+#include "client/runs/run_name.h"
 #include "proto/util/lineage.h"
 
+#include <inttypes.h>
 #include <stdio.h>
+#include <stdlib.h>
 #include <string.h>
 #include <unistd.h>
 
@@ -196,6 +199,36 @@ static int arguments_check(const struct emad_follow *follow, struct emad_client 
 	return error_report(code, &reason);
 }
 
+/* MODEL@STEP is one version, after which nothing comes. Its run may have yet to reach that step. */
+static int version_begin(struct emad_follow *follow, struct emad_client *client, const char *name)
+{
+	static const char *const none[1];
+	const char *at = strrchr(name, '@');
+	const uint64_t step = strtoull(at + 1, NULL, 10);
+	char model[MODEL_NAME_BYTES_MAX + 1];
+	struct emad_view *view = NULL;
+	const int code = emad_view_open_with(client, name, NULL, &(struct emad_view_options){.tensors = none}, &view);
+	struct run run;
+
+	emad_view_close(view);
+	if (code == 0) {
+		follow->flags &= ~(unsigned)EMAD_FOLLOW_TO_KEEP;
+		follow->due.step = follow->due.until = step;
+		follow->end = EMAD_END_CERTAIN;
+		return 0;
+	}
+	(void)snprintf(model, sizeof(model), "%.*s", (int)(at - name), name);
+	run = run_request(follow, client, model);
+	if (!run.is_new || (run.step < step && !run.is_closed))
+		return error_set(EMAD_ENOVERSION, "'%s' has no version yet", name);
+	news_set(follow, EMAD_FOLLOW_FINISHED, step);
+	return error_set(EMAD_ENOVERSION,
+			 "'%s' has no version of step %" PRIu64
+			 ": emactl's history command lists its steps. To wait for "
+			 "a run that is called '%s', pass a timeout",
+			 model, step, name);
+}
+
 int emad_follow_begin(struct emad_follow *follow, struct emad_client *client, const char *model, uint64_t every,
 		      uint64_t until)
 {
@@ -208,6 +241,8 @@ int emad_follow_begin(struct emad_follow *follow, struct emad_client *client, co
 	*follow = (struct emad_follow){.flags = follow->flags, .since_us = follow->since_us, .taken_step = NO_STEP};
 	emad_due_begin(&follow->due, every, until, run.is_new ? run.step : 0);
 	follow->instance = run.exists ? instance_request(client) : 0;
+	if (!run.exists && follow->since_us == 0 && run_name_has_step(model))
+		return version_begin(follow, client, model);
 	if (!run.is_new)
 		return error_set(EMAD_ENOVERSION, "'%s' has no %sversion yet", model, follow->since_us ? "new " : "");
 	follow->news_us = run.published_us;

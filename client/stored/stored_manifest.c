@@ -77,6 +77,7 @@ static int members_read(const json_t *root, struct stored_manifest *manifest, st
 	if (!json_is_array(tensors))
 		return generation_corrupt(reason, "tensors");
 	manifest->is_closed = member_is_true(root, "closed");
+	manifest->is_scored = member_is_true(root, "scored");
 	manifest->ballot = member_number(root, "ballot", 0);
 	manifest->refused = member_number(root, "refused", 0);
 	manifest->lost = member_number(root, "lost", 0);

@@ -10,6 +10,7 @@ struct stored_manifest {
 	struct generation_summary summary;
 	struct lineage lineage; /* This is empty if the manifest has no member "branches". */
 	bool is_closed;         /* The training has finished. */
+	bool is_scored;         /* It is a version of another run, MODEL@STEP. */
 	uint64_t ballot;        /* a random number that the nodes of one launch share, or 0 */
 	uint64_t refused, lost, missed_step, unproven_step;
 	uint64_t origin;      /* the id with which the run began */

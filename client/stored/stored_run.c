@@ -164,6 +164,16 @@ void stored_run_close(struct stored_run *run)
 	free(run->nodes);
 }
 
+bool stored_run_is_named(const char *directory, const char *model)
+{
+	struct stored_run run;
+	const int code = stored_run_open(&run, directory, model, NULL);
+	const bool exists = code == 0 && !(run.nodes->head && run.nodes->head->manifest->is_scored);
+
+	stored_run_close(&run);
+	return exists;
+}
+
 bool stored_run_steps(const struct stored_run *run, const struct stored_node *node, uint64_t *ret_step_max)
 {
 	/*

@@ -32,6 +32,9 @@ bool stored_run_exists(const char *directory, const char *model);
 int stored_run_open(struct stored_run *run, const char *directory, const char *model, struct reason *reason);
 void stored_run_close(struct stored_run *run);
 
+/* Returns whether a run has that name. A stored version of another run, MODEL@STEP, is none. */
+bool stored_run_is_named(const char *directory, const char *model);
+
 /*
  * Returns whether any of a node's scores, kept versions and snapshots belong to the run. If so, *ret_step_max is the
  * last step for which they do.

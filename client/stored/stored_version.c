@@ -387,16 +387,8 @@ static int run_search(struct stored_run *run, const struct stored_request *reque
  */
 static bool names_version(const struct stored_run *run, const char *name, uint64_t step)
 {
-	struct stored_run namesake;
-	int code;
-
-	if (run_keeps(run, step))
-		return true;
-	if (step_before(run, step + 1) != step)
-		return false;
-	code = stored_run_open(&namesake, run->directory, name, NULL);
-	stored_run_close(&namesake);
-	return code == STATUS_ENOMODEL;
+	return (run_keeps(run, step) || step_before(run, step + 1) == step) &&
+	       !stored_run_is_named(run->directory, name);
 }
 
 int stored_version_find(const char *directory, const struct stored_request *request, struct stored_version *ret_version,
@@ -411,7 +403,7 @@ int stored_version_find(const char *directory, const struct stored_request *requ
 	int code = 0;
 
 	/* Try the name as MODEL@STEP first. If there is no such version, it may be a run's own name. */
-	if (step != NO_STEP && at[1 + strspn(at + 1, "0123456789")] == '\0' && (at[1] != '0' || !at[2])) {
+	if (step != NO_STEP && at[1 + strspn(at + 1, "0123456789")] == '\0') {
 		(void)snprintf(name, sizeof(name), "%.*s", (int)(at - request->model), request->model);
 		is_kept =
 			stored_run_open(&run, directory, name, NULL) == 0 && names_version(&run, request->model, step);

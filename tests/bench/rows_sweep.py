@@ -30,12 +30,14 @@ def list_rows(count: int, round_count: int) -> list[Row]:
         daemon.die()
         daemon.come_back()
         emactl = (BUILD / "emactl", "-s", daemon.url)
-        commands = (("list",), ("list", "sweep/*", "--sort", "loss"), ("prune", "sweep/*", "--dry-run"))
+        watch = ("watch", "sweep/*", "--all", "--until-end", "-q", "--score", "loss", "--exec", "false")
+        commands = (("list",), ("list", "sweep/*", "--sort", "loss"), ("prune", "sweep/*", "--dry-run"), watch)
         seconds(*emactl, "list")
         plain, *others = zip(*([1000 * seconds(*emactl, *one) for one in commands] for _ in range(round_count)))
-    titles = (f"`list --sort` of {count:,} runs", f"`prune --dry-run` of {count:,} runs")
+    goals = {"`list --sort`": 2, "`prune --dry-run`": 2, "an idle `watch --all`": 3}
     return [
-        compared("sweep", title, "ms", times, "`list`", plain, Goal(most=2)) for title, times in zip(titles, others)
+        compared("sweep", f"{title} of {count:,} runs", "ms", times, "`list`", plain, Goal(most=most))
+        for (title, most), times in zip(goals.items(), others)
     ]
 
 

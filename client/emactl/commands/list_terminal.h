@@ -6,7 +6,7 @@
 #include "client/emactl/emactl.h"
 
 /* Adds the members "state_text" and "best_text" to a row of the daemon's list. */
-void list_texts_add(json_t *model);
+void list_texts_add(json_t *model, bool is_ranked);
 
 /* models: such rows. is_ranked: they keep their order. 0 or -ENOMEM. */
 int list_terminal_print(const struct emactl *emactl, const json_t *models, bool is_ranked);

@@ -4,6 +4,7 @@
 #include "daemon/core/catalog/steps.h"
 
 #include <inttypes.h>
+#include <stdlib.h>
 #include <string.h>
 
 #include "daemon/core/catalog/catalog.h"
@@ -126,6 +127,46 @@ bool steps_is_in_checkpoint(const struct service *service, const char *run, uint
 	/* Readers get a step from memory first, where it may have been edited or averaged again. */
 	return checkpoint && checkpoint->version == version &&
 	       (slot < 0 || model->versions.slots[slot]->version == version);
+}
+
+static void step_insert(uint64_t *steps, size_t *count, uint64_t step)
+{
+	size_t place = *count;
+
+	while (place > 0 && steps[place - 1] > step)
+		place--;
+	if (place > 0 && steps[place - 1] == step)
+		return;
+	memmove(steps + place + 1, steps + place, ((*count)++ - place) * sizeof *steps);
+	steps[place] = step;
+}
+
+uint64_t *steps_on_disk(const struct service *service, const char *run, uint64_t since_us, size_t *ret_count)
+{
+	const struct inventory *inventory = catalog_inventory(service, run);
+	const struct past past = past_of(service, run);
+	const size_t checkpoint_count = past.directory && since_us == 0 ? past.directory->checkpoint_count : 0;
+	const uint64_t last = past.model ? past.model->facts.step : past.directory ? past.directory->summary.step : 0;
+	uint64_t *steps = calloc(inventory->count + checkpoint_count + 1, sizeof *steps);
+	size_t count = 0;
+
+	if (!steps)
+		return NULL;
+	for (size_t i = 0; i < inventory->count; i++) {
+		const struct stored_directory *at = inventory->items[i];
+
+		if (stored_is_version(at) && at->summary.step <= last && at->summary.published_us >= since_us &&
+		    at == steps_version(service, run, at->summary.step))
+			step_insert(steps, &count, at->summary.step);
+	}
+	for (size_t i = 0; i < checkpoint_count; i++) {
+		const struct generation_name *name = &past.directory->checkpoints[i].name;
+
+		if (name->step <= last && has_checkpoint(&past, name))
+			step_insert(steps, &count, name->step);
+	}
+	*ret_count = count;
+	return steps;
 }
 
 bool steps_is_trained(const struct service *service, const char *name)

@@ -32,6 +32,12 @@ bool steps_has_checkpoint(const struct service *service, const char *run, const 
 /* Whether a checkpoint has that very version, so that "RUN@STEP" reads it although it is not kept for its score. */
 bool steps_is_in_checkpoint(const struct service *service, const char *run, uint64_t step, uint64_t version);
 
+/*
+ * The steps of the run's scored versions and checkpoints up to its newest step, ascending, to be freed with free().
+ * With since_us, only scored versions that are not older. NULL: no memory.
+ */
+uint64_t *steps_on_disk(const struct service *service, const char *run, uint64_t since_us, size_t *ret_count);
+
 /* Whether somebody has continued training from the version "MODEL@STEP". It is then a model like any other. */
 bool steps_is_trained(const struct service *service, const char *name);
 

@@ -9,6 +9,7 @@
 
 struct best_score;
 struct model;
+struct run_summary;
 struct service;
 struct viewer;
 
@@ -18,6 +19,12 @@ void report_runs_members(bool *whole, const struct service *service, const struc
 /* The versions that are on disk for scores and count for no archived run, newest first. model: the current run, or NULL. */
 json_t *report_scored_versions(bool *whole, const struct service *service, const struct viewer *viewer, const char *name,
 			       const struct model *model);
+
+/*
+ * Adds "all_scored", if some metric has a score for the run's last step and for each one on disk. An evaluator of a sweep
+ * then need not ask about that run. Of `run` it reads the step, the best scores and the scored steps.
+ */
+void report_all_scored(bool *whole, const struct service *service, const char *name, const struct run_summary *run, json_t *row);
 
 /* Adds how much a name takes on disk: "disk_bytes", "aside_bytes", "marked_bytes", "aside_us". */
 void report_disk_members(bool *whole, const struct service *service, const struct viewer *viewer, const char *name,

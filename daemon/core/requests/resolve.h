@@ -17,3 +17,6 @@ int resolve_request(struct call *call, struct request *request, char name[MODEL_
 
 /* The slot from which the call's peer may read a step, or -1. */
 int32_t resolve_slot(const struct call *call, const struct model *model, uint64_t step);
+
+/* Rewrites a request about the scores of "MODEL@STEP" into one about those of its run. CALL_WAIT; STATUS_EARGUMENT. */
+int resolve_scores(struct call *call, struct request *request, char name[MODEL_NAME_BYTES_MAX + 1]);

@@ -28,6 +28,7 @@
 #include "daemon/core/service/service_inner.h"
 #include "daemon/core/state/due.h"
 #include "daemon/core/state/shutdown.h"
+#include "daemon/core/store/backlog.h"
 #include "daemon/core/store/catalog_scan.h"
 #include "daemon/core/store/checkpoint.h"
 #include "daemon/core/store/cleanup.h"
@@ -73,6 +74,7 @@ void service_destroy(struct service *service)
 	claims_finish(service);
 	undo_finish(service);
 	name_lock_finish(service);
+	backlog_finish(service);
 	loader_finish(service);
 	catalog_finish(service);
 	store_finish(service);
@@ -173,6 +175,7 @@ void service_peer_gone(struct service *service, const struct instant *now, uint6
 			peer_leave(service, now, model, peer);
 	undo_peer_gone(service, now, peer);
 	name_lock_peer_gone(service, peer);
+	backlog_peer_gone(service, peer);
 	service_process_changes(service, now);
 }
 

@@ -7,6 +7,7 @@
 #include "daemon/core/common/shares.h"
 #include "daemon/core/host.h"
 #include "daemon/core/model/model.h"
+#include "daemon/core/model/viewer.h"
 #include "proto/wire/counters.h"
 #include "proto/wire/message.h"
 
@@ -48,6 +49,20 @@ struct name_lock {
 	char model[MODEL_NAME_BYTES_MAX + 1]; /* the name without "@loaded-ID" */
 	struct owner owner;
 	uint64_t client, peer;
+};
+
+/* See store/backlog.h. */
+struct backlog {
+	LIST_ENTRY(backlog) link;
+	char model[MODEL_NAME_BYTES_MAX + 1];
+	struct viewer viewer; /* whose runs its evaluator may score */
+	uint64_t client, lease, peer;
+	uint64_t every, until; /* as in struct emad_due, but with every 0 nothing is due */
+	uint64_t first_step;   /* the versions from here on wait */
+	struct due_version {
+		uint64_t step, previous_step; /* of the version, and of the run's one before */
+	} *due;                               /* owned; oldest first */
+	uint64_t due_count, due_capacity;
 };
 
 enum { METRICS_BUCKET_COUNT = 12, MODEL_TABLE_SIZE = 4096, PEER_TABLE_SIZE = 16384 };
@@ -106,6 +121,7 @@ struct service {
 	struct catalog *catalog; /* owned */
 	LIST_HEAD(, undo_hold) undo_holds; /* owned (lifecycle/undo.h) */
 	LIST_HEAD(, name_lock) name_locks; /* owned (requests/name_lock.h) */
+	LIST_HEAD(, backlog) backlogs;     /* owned (store/backlog.h) */
 	struct loader *loader;   /* owned */
 	LIST_HEAD(, remote_lease) remote_leases; /* owned */
 	uint64_t remote_leases_due_ms; /* when to look whether a lease has ended */

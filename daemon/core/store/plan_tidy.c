@@ -58,7 +58,7 @@ static void thin(struct store_plan *plan, const struct stored_directory *there)
 				.class = RETAINED_CHECKPOINT,
 				.step = at->name.step,
 				.version = at->name.version,
-				.is_pinned = is_new || at->is_marked,
+				.is_pinned = is_new || at->is_marked || run_summary_is_best(&there->summary, &at->name),
 				.is_interim = is_new ? save->is_interim : at->name.version == save->interim_version,
 			};
 	}

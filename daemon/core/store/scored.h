@@ -27,7 +27,10 @@ struct service;
  */
 int scored_write(struct call *call, struct model *model);
 
-/* Writes the version that was pending when the previous daemon died, or drops its scores. Must precede any update. */
+/*
+ * Writes the version that was pending when the previous daemon died, or drops its scores. Drops the versions of a backlog
+ * that has ended, and begins to write one that is due (backlog.h). Must precede any update.
+ */
 void scored_sweep(struct service *service, const struct instant *now, struct model *model);
 
 /* Whether the very version that a request names is on disk. An earlier daemon may have died before it could note that. */
@@ -58,8 +61,8 @@ void scored_forget(struct service *service, struct model *model, uint64_t step);
  */
 void scored_forget_missing(const struct service *service, struct model *model);
 
-/* Drops the versions that a model need not keep any longer. */
-void scored_settle(struct service *service, const struct instant *now, struct model *model);
+/* Drops the versions that a model need not keep any longer, and returns whether there were any. */
+bool scored_settle(struct service *service, const struct instant *now, struct model *model);
 
 /*
  * Drops the scores and versions of steps that a crash has lost, and that are not in the past of the run's new version

@@ -33,6 +33,7 @@ RUN = [
     ("client/docs/profiles.md", "## Rules, guards and weights", YOURS + "import emad.torch"),
     ("client/docs/evaluation.md", "## Evaluate in another process", TRAINED),
     ("client/docs/evaluation.md", "## From the shell", TRAINED),
+    ("client/docs/evaluation.md", "## Evaluate every version", TRAINED),
     ("client/docs/evaluation.md", "## Tune the EMA length after the run", FIRST.partition("ema = ")[0]),
     ("client/docs/evaluation.md", "## Inspect and combine", TRAINED),
     ("client/docs/migrating.md", "## From a library's class", YOURS),

@@ -325,3 +325,21 @@ def test_a_token_opens_all_runs_and_a_proxy_on_the_host_gets_none_without_it(hos
             assert host.get(uid, download, Authorization=f"Bearer {HTTP_TOKEN}").status == 200
         assert host.get(ALICE, download, Authorization="Bearer wrong").status == 401
         host.start(f"read-users={CAROL}", has_token=True)
+
+
+def test_a_backlog_that_precedes_another_user_s_run_keeps_nothing_of_it(host: Host) -> None:
+    weights = {"w": np.ones(4, np.float32)}
+    host.start()
+    bob = host.peer("bob")
+    assert bob.ask("backlog", model="net", client=1, lease=1, keep=True, stride=1)["status"] == 0
+    with host.client(ALICE) as client, client.trainer("net", weights) as trainer:
+        for step in range(1, 4):
+            trainer.push(step, weights, wait=True)
+        client.checkpoint("net")
+        assert client.history("net")["scored"] == []
+        views = client.watch("net", all=True, every=1, until_step=6)
+        steps = [next(views).step]
+        for step in range(4, 7):
+            trainer.push(step, weights, wait=True)
+        assert [*steps, *(view.step for view in views)] == [3, 4, 5, 6]
+    assert bob.ask("backlog", model="net", client=1, lease=1, keep=True, stride=1)["status"] == -errno.EACCES

@@ -442,3 +442,16 @@ void cleanup_schedule(struct service *service, const struct instant *now)
 	if (service->catalog->cleanup_ms == 0 && service->catalog->has_scanned)
 		service->catalog->cleanup_ms = now->monotonic_ms + CLEANUP_DELAY_MS;
 }
+
+bool catalog_is_damaged(const struct service *service, const struct viewer *viewer, const char *name, struct reason *reason)
+{
+	const struct stored_directory *at = inventory_in_place(catalog_inventory(service, name), name);
+
+	if (!at || at->state != STORED_EMPTY || !at->has_displaced || !catalog_shows(viewer, at))
+		return false;
+	reason_set(reason, 0,
+		   "'%s' is damaged on disk, and has no intact checkpoint. reason.txt in checkpoints/%s/*.bad-* of the state "
+		   "directory says why",
+		   name, at->name);
+	return true;
+}

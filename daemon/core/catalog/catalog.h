@@ -78,6 +78,9 @@ const struct owner *catalog_owner(const struct service *service, const char *nam
 /* Whether a viewer may know of a directory of checkpoints. Until its manifest has been read, it may be anybody's. */
 bool catalog_shows(const struct viewer *viewer, const struct stored_directory *directory);
 
+/* Sets a sentence and returns true if all checkpoints of a name have been quarantined. */
+bool catalog_is_damaged(const struct service *service, const struct viewer *viewer, const char *name, struct reason *reason);
+
 /* The models that are only on disk, for people: "m1, m2, m3 and 871 more". "": there are none. */
 void catalog_names(const struct service *service, const struct viewer *viewer, char *text, size_t capacity);
 

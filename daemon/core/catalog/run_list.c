@@ -225,6 +225,21 @@ static void owners_set(const struct inventory *inventory, const char *model, str
 	}
 }
 
+/* A checkpoint shares its files with the scored version of its step, so they count only there. */
+static void links_subtract(const struct inventory *inventory, struct run_list *runs)
+{
+	for (struct stored_run *run = runs->items; run < runs->items + runs->count; run++) {
+		for (size_t c = 0; c < run->directory->checkpoint_count; c++) {
+			const struct stored_checkpoint *at = &run->directory->checkpoints[c];
+
+			if (inventory_twin(inventory, run->directory, at) != SIZE_MAX && run->bytes >= at->linked_bytes) {
+				run->bytes -= at->linked_bytes;
+				runs->bytes -= at->linked_bytes;
+			}
+		}
+	}
+}
+
 /* ---- the list ---------------------------------------------------------------------------------------------------- */
 
 int run_list_make(const struct inventory *inventory, const char *model, const struct run_identity *resident, struct run_list *ret_runs)
@@ -247,6 +262,7 @@ int run_list_make(const struct inventory *inventory, const char *model, const st
 	kinds_set(&runs, resident);
 	longest_mark(&runs);
 	owners_set(inventory, model, &runs);
+	links_subtract(inventory, &runs);
 	*ret_runs = runs;
 	return 0;
 }

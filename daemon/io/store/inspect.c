@@ -313,6 +313,10 @@ static int name_add(void *context, const char *name)
 	struct stored_directory directory;
 	uint64_t step;
 
+	/* Most entries are other runs', and parsing each would make a sweep's cleanup take quadratic time. */
+	for (size_t i = 0; filter->kind == STORED_CHECKPOINTS && filter->model[i]; i++)
+		if (name[i] != (filter->model[i] == '/' ? '%' : filter->model[i]))
+			return 0;
 	if (filter->kind == STORED_SNAPSHOTS ? !snapshots_name_parse(filter->model, name, &directory)
 					     : !stored_name_parse(name, &directory))
 		return 0;

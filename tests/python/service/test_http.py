@@ -705,3 +705,12 @@ def test_the_end_does_not_wait_for_downloads(tmp_path):
     connections = [download_begin(web, image_path("net")) for _ in range(5)]
     assert connections[0].recv(12) == b"HTTP/1.1 200"
     assert process.stop() == 0
+
+
+@pytest.mark.parametrize("size", [20, 180, 3000])
+def test_the_page_is_served_beside_the_cookies_of_other_programs(web, size):
+    """A browser sends all cookies of localhost, whatever port has set them."""
+    cookies = "; ".join(f"other-{number:04}={'x' * size}" for number in range(min(180, 15000 // (size + 13))))
+    with web.connect() as connection:
+        connection.sendall(f"GET / HTTP/1.1\r\nHost: localhost\r\nCookie: {cookies}\r\n\r\n".encode())
+        assert connection.makefile("rb").readline().split()[1] == b"200"

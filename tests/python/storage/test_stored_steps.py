@@ -111,11 +111,21 @@ def test_the_history_explains_the_size_in_the_list(process, client, run):
     restart(process)
     history, (row,) = client.history("net"), client.list()["models"]
     assert [(one["model"], one["best"]) for one in history["scored"]] == [("net@5", ["accuracy"])]
+    files = [
+        path.stat()
+        for path in (process.directory / "state").glob("*/net*/**/*")
+        if path.is_file() and path.name != ".reads"
+    ]
+    listed = sum(one["bytes"] for table in ("generations", "scored", "snapshots", "archived") for one in history[table])
+    # A checkpoint and the scored version of its step are hard links to the same files.
     assert (
-        sum(one["bytes"] for table in ("generations", "scored", "snapshots", "archived") for one in history[table])
-        == row["disk_bytes"]
+        listed
+        == sum(one.st_size for one in files)
+        > row["disk_bytes"]
+        == sum({one.st_ino: one.st_size for one in files}.values())
     )
     printed = run("history", "net", url=process.url).stdout
+    assert "that checkpoints share with versions" in printed
     assert "net@5" in printed and "on disk: " in printed and "other files" not in printed
 
 
@@ -125,7 +135,8 @@ def test_remove_reports_what_has_left_the_disk_and_what_stays(process, client, r
         files = (
             path for part in ("checkpoints", "snapshots") for path in (process.directory / "state" / part).rglob("*")
         )
-        return sum(path.stat().st_size for path in files if path.is_file() and path.name != ".reads")
+        found = (path.stat() for path in files if path.is_file() and path.name != ".reads")
+        return sum({one.st_ino: one.st_size for one in found}.values())
 
     earlier = attempt(client, 100, best=3, mark=2)
     attempt(client, 200, best=5)

@@ -4,6 +4,7 @@
  */
 #include "client/files/input_file.h"
 
+#include "client/files/temporary.h"
 #include <errno.h>
 #include <fcntl.h>
 #include <inttypes.h>
@@ -16,8 +17,10 @@ enum { NAME_BYTES_MAX = 160 };
 
 const char *input_file_name(const char *path)
 {
-	const size_t bytes = strlen(path);
+	size_t bytes;
 
+	path = temporary_shown(path);
+	bytes = strlen(path);
 	if (bytes <= NAME_BYTES_MAX)
 		return path;
 	path += bytes - NAME_BYTES_MAX;

@@ -7,10 +7,8 @@
 #include "client/emad.h"
 #include "client/files/input_file.h"
 
-#include <stdio.h>
 #include <string.h>
 #include <strings.h>
-#include <unistd.h>
 
 /* Returns the ending of a path if it is in a list that ends with NULL. */
 static const char *ending_among(const char *path, const char *const *endings)
@@ -45,14 +43,6 @@ int output_name_check(const char *path, struct reason *reason)
 	return reason_set(reason, STATUS_EARGUMENT,
 			  "emad does not write %s files: name the output %.*s.safetensors or %.*s.pt, and convert that",
 			  ending, (int)(ending - name), name, (int)(ending - name), name);
-}
-
-struct output_staging output_name_staging(void)
-{
-	struct output_staging staging;
-
-	snprintf(staging.suffix, sizeof(staging.suffix), ".%d.safetensors", (int)getpid());
-	return staging;
 }
 
 int emad_output_format(const char *path, int *ret_is_torch)

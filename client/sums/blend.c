@@ -15,6 +15,7 @@
 #include "client/sums/blend_metadata.h"
 #include "client/sums/mean.h"
 #include "client/sums/merge_rules.h"
+#include "proto/format/safetensors_tied.h"
 #include "proto/util/sentence.h"
 
 #include <assert.h>
@@ -117,6 +118,27 @@ int blend_tensor_check(const char *path, const struct safetensors_entry *wanted,
 	                  sentence_shape(wanted->extents, wanted->dimension_count).text);
 }
 
+/* Refuses tensors that the newest input lacks, unless they are further names of tensors that it has. */
+static int further_check(struct blender *blender, uint32_t index, const struct safetensors *contents, struct reason *reason)
+{
+	const uint32_t count = blender->contents->entry_count;
+	int code = safetensors_tie(blender->contents, contents);
+
+	for (uint32_t i = 0; i < contents->entry_count && code == 0; i++) {
+		const char *name = contents->entries[i].name;
+
+		if (!safetensors_find(blender->contents, name))
+			code = reason_set(reason, STATUS_EMANIFEST,
+			                  "%s has a tensor '%.*s', which the newest file lacks: only files with the "
+			                  "same tensors can be averaged",
+			                  input_file_name(blender->blend->inputs[index].path), sentence_name_bytes(name),
+			                  name);
+	}
+	if (code != -ENOMEM)
+		safetensors_untie(blender->contents, count);
+	return code;
+}
+
 /* Checks that an input has the tensors of the newest input. Keeps their places and dtypes, if those differ. */
 static int input_compare(struct blender *blender, uint32_t index, const struct safetensors *contents,
                          struct reason *reason)
@@ -139,16 +161,8 @@ static int input_compare(struct blender *blender, uint32_t index, const struct s
 			differs |= offsets[i] != entry->offset - wanted->data_offset || dtypes[i] != entry->dtype;
 		}
 	}
-	for (uint32_t i = 0; i < contents->entry_count && code == 0 && contents->entry_count > wanted->entry_count; i++) {
-		const char *name = contents->entries[i].name;
-
-		if (!safetensors_find(wanted, name) && !blender->blend->are_shards)
-			code = reason_set(reason, STATUS_EMANIFEST,
-			                  "%s has a tensor '%.*s', which the newest file lacks: only files with the "
-			                  "same tensors can be averaged",
-			                  input_file_name(blender->blend->inputs[index].path), sentence_name_bytes(name),
-			                  name);
-	}
+	if (code == 0 && !blender->blend->are_shards && contents->entry_count > wanted->entry_count)
+		code = further_check(blender, index, contents, reason);
 	if (code || !differs) {
 		free(offsets);
 		free(dtypes);
@@ -191,11 +205,17 @@ static int input_open(struct blender *blender, uint32_t index, struct reason *re
 	if (code)
 		return code;
 	input->data_offset = contents->data_offset;
+	/* The libraries that load a directory know only the stored names. */
+	if (blend->are_shards)
+		safetensors_untie(contents, contents->stored_count);
 	if (index == blend->newest) {
 		blender->contents = contents;
 		return 0;
 	}
-	code = input_compare(blender, index, contents, reason);
+	/* A file of another library has tied weights once, and does not say so. */
+	code = blend->are_shards || !blend->is_merge ? 0 : safetensors_tie(contents, blender->contents);
+	if (code == 0)
+		code = input_compare(blender, index, contents, reason);
 	safetensors_destroy(contents);
 	return code;
 }

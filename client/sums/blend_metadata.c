@@ -9,6 +9,13 @@
 #include <stdlib.h>
 #include <string.h>
 
+/* source: kohya's sd-scripts, and Stability AI's ModelSpec. kohya's other hashes are those of the base model. */
+bool blend_metadata_is_hash(const char *key)
+{
+	return strcmp(key, "sshs_model_hash") == 0 || strcmp(key, "sshs_legacy_hash") == 0 ||
+	       strncmp(key, "modelspec.hash_", strlen("modelspec.hash_")) == 0;
+}
+
 /* Whether the sum keeps an input's pair. Of emad's own it keeps those that still hold: the model, and what its user said about it. */
 static bool pair_is_kept(const char *key, const struct safetensors_metadata *given, uint32_t given_count)
 {
@@ -22,7 +29,7 @@ static bool pair_is_kept(const char *key, const struct safetensors_metadata *giv
 		if (strcmp(key, KEPT[i]) == 0)
 			return true;
 	}
-	return strncmp(key, "emad.", 5) != 0;
+	return strncmp(key, "emad.", 5) != 0 && !blend_metadata_is_hash(key);
 }
 
 int blend_metadata_create(const struct safetensors *contents, const struct safetensors_metadata *given, uint32_t given_count,

@@ -14,3 +14,6 @@
  */
 int blend_metadata_create(const struct safetensors *contents, const struct safetensors_metadata *given, uint32_t given_count,
                           struct safetensors_metadata **ret_metadata, uint32_t *ret_count);
+
+/* Whether a key has a hash of the file's weights, which other weights outdate. */
+bool blend_metadata_is_hash(const char *key);

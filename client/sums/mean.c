@@ -6,6 +6,7 @@
 #include "client/files/input_file.h"
 #include "proto/tensor/convert.h"
 #include "proto/tensor/nonfinite.h"
+#include "proto/util/name.h"
 #include "proto/util/sentence.h"
 
 #include <math.h>
@@ -232,6 +233,12 @@ static int terms_compare(const struct mean *mean, struct reason *reason)
 		while (((const uint8_t *)values)[at] == newest[at])
 			at++;
 		name = mean->name(mean->context, at / element_bytes);
+		if (name_ends(name, ".alpha"))
+			return reason_set(
+				reason, STATUS_EMANIFEST,
+				"%s: the LoRA scale '%.*s' differs between the inputs, so the mean of their factors is "
+				"not the mean of their models: merge only adapters with one scale",
+				input_file_name(mean->terms[term].path), sentence_name_bytes(name), name);
 		return reason_set(reason, STATUS_EMANIFEST,
 				  "%s: tensor '%.*s' is quantized, so it cannot be averaged: merge the unquantized "
 				  "checkpoints, then quantize the result",

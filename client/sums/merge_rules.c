@@ -52,7 +52,8 @@ static const char *leaf_of(const char *name)
 	return dot ? dot + 1 : name;
 }
 
-/* Returns the set of layers that have a scale, as "fc.", and of tensors that have an original, as "fc.weight_u". */
+/* Returns the set of layers that have a scale, as "fc.", and of names that others imply, as "fc.weight_u" and
+ * "fc.alpha". */
 static json_t *siblings_collect(const struct emad_merge_tensor *tensors, size_t count)
 {
 	json_t *siblings = json_object();
@@ -63,6 +64,8 @@ static json_t *siblings_collect(const struct emad_merge_tensor *tensors, size_t 
 
 		if (name_ends(name, "_orig"))
 			snprintf(key, sizeof(key), "%.*s_u", (int)(strlen(name) - strlen("_orig")), name);
+		else if (name_ends(name, ".lora_down.weight"))
+			snprintf(key, sizeof(key), "%.*salpha", (int)(strlen(name) - strlen("lora_down.weight")), name);
 		else if (strcasestr(leaf, "scale") || strstr(leaf, "absmax"))
 			snprintf(key, sizeof(key), "%.*s", (int)(leaf - name), name);
 		else
@@ -99,6 +102,12 @@ static bool is_quantized(const struct emad_merge_tensor *tensor, const json_t *s
 	if (name_ends(tensor->name, "weight") || (is_matrix && (is_byte || strstr(tensor->name, "weight"))))
 		return true;
 	return (is_matrix || is_byte) && dtype != DTYPE_I64 && has_scale(siblings, tensor->name);
+}
+
+/* kohya's scripts store a LoRA layer's scale as a tensor. */
+static bool is_lora_alpha(const struct emad_merge_tensor *tensor, const json_t *siblings)
+{
+	return name_ends(tensor->name, ".alpha") && json_object_get(siblings, tensor->name);
 }
 
 /* PyTorch's hook stores the vector u as NAME_u beside NAME_orig, and its parametrization as "_u". */
@@ -139,7 +148,7 @@ static int tensors_inspect(const char *path, struct emad_merge_tensor *tensors, 
 	if (!siblings)
 		return -ENOMEM;
 	for (struct emad_merge_tensor *tensor = tensors; tensor < tensors + count; tensor++) {
-		if (is_quantized(tensor, siblings))
+		if (is_quantized(tensor, siblings) || is_lora_alpha(tensor, siblings))
 			tensor->rule = EMAD_MERGE_SAME;
 		else
 			tensor->rule = dtype_is_float(lanes_of(tensor->dtype)) ? EMAD_MERGE_MEAN : EMAD_MERGE_NEWEST;

@@ -80,6 +80,8 @@ static const struct other_kind {
 	{"\x80\5", "a pickle" AS_SAFETENSORS},
 };
 
+enum { GZIP_AS_SIZE = 0x088b1f };
+
 static const char *other_kind(const uint8_t first[SIZE_BYTES])
 {
 	for (size_t i = 0; i < sizeof(OTHER_KINDS) / sizeof(OTHER_KINDS[0]); i++) {
@@ -89,14 +91,20 @@ static const char *other_kind(const uint8_t first[SIZE_BYTES])
 	return NULL;
 }
 
+static int kind_refuse(const uint8_t first[SIZE_BYTES], struct reason *reason)
+{
+	return reason_set(reason, STATUS_ECORRUPT, "it is not a safetensors file but %s", other_kind(first));
+}
+
 int safetensors_header_bytes(const uint8_t first[8], uint64_t file_bytes, uint64_t *ret_bytes, struct reason *reason)
 {
 	uint64_t bytes = 0;
 
 	for (int i = SIZE_BYTES - 1; i >= 0; i--)
 		bytes = bytes << 8 | first[i];
-	if (bytes > HEADER_BYTES_MAX && other_kind(first))
-		return reason_set(reason, STATUS_ECORRUPT, "it is not a safetensors file but %s", other_kind(first));
+	/* A gzip file without a time stamp begins with a size that a header may have. */
+	if (other_kind(first) && (bytes > HEADER_BYTES_MAX || (bytes == GZIP_AS_SIZE && bytes > file_bytes)))
+		return kind_refuse(first, reason);
 	if (bytes > HEADER_BYTES_MAX)
 		return reason_set(reason, STATUS_ECORRUPT,
 		                  "it is not a safetensors file, whose header would have %" PRIu64 " bytes where at most %d are "
@@ -422,8 +430,9 @@ static int contents_parse(struct parser *parser, uint64_t data_offset, uint64_t 
 	 * Tied weights get no further names if the file comes through a pipe, because each of its bytes can be read only once. An excerpt
 	 * has the names that its reader wants already.
 	 */
+	parser->safetensors->stored_count = parser->safetensors->entry_count;
 	if (code == 0 && file_bytes != SAFETENSORS_BYTES_UNKNOWN && !parser->is_excerpt)
-		code = safetensors_tie(parser->safetensors);
+		code = safetensors_tie(parser->safetensors, parser->safetensors);
 	if (code) {
 		safetensors_destroy(parser->safetensors);
 		return code;
@@ -445,6 +454,8 @@ static int parse(struct parser *parser, const uint8_t *bytes, uint64_t available
 	code = safetensors_header_bytes(bytes, file_bytes, &header_bytes, reason);
 	if (code)
 		return code;
+	if (header_bytes == SIZE_BYTES + GZIP_AS_SIZE && available > SIZE_BYTES && bytes[SIZE_BYTES] != '{')
+		return kind_refuse(bytes, reason);
 	if (available < header_bytes && !parser->is_excerpt)
 		return reason_set(reason, STATUS_ECORRUPT,
 		                  "the file is truncated: it has only %" PRIu64 " of the header's %" PRIu64 " "

@@ -39,6 +39,7 @@ struct safetensors {
 	uint64_t data_offset;
 	uint64_t file_bytes;
 	uint32_t entry_count;
+	uint32_t stored_count; /* of a parsed file: how many entries are not further names */
 	struct safetensors_entry *entries; /* owned; by offset, and behind them tied weights under further names (safetensors_tied.h) */
 	uint32_t metadata_count;
 	struct safetensors_metadata *metadata; /* owned, as are its texts; sorted by key */

@@ -20,6 +20,7 @@ struct names {
 	uint64_t capacity;
 	struct safetensors_entry *entries; /* owned, as are their names */
 	const json_t *own; /* the attribute emad.names, or NULL */
+	bool is_mutual;    /* the registered name may be the one that is missing */
 };
 
 static int name_add(struct names *names, const char *name, const struct safetensors_entry *tensor)
@@ -86,6 +87,8 @@ static int names_read(json_t *tied, const struct safetensors *safetensors, struc
 		tensor = safetensors_find(safetensors, known);
 		if (tensor)
 			code = tie(safetensors, name, tensor, names);
+		else if (names->is_mutual && safetensors_find(safetensors, name))
+			code = tie(safetensors, known, safetensors_find(safetensors, name), names);
 		else if (is_module(name) && is_module(known))
 			code = module_tie(safetensors, name, known, names);
 	}
@@ -113,15 +116,15 @@ bool safetensors_has_tied(const struct safetensors *safetensors)
 	return attributes && strstr(attributes, "\"emad.tied\"");
 }
 
-int safetensors_tie(struct safetensors *safetensors)
+int safetensors_tie(struct safetensors *safetensors, const struct safetensors *described)
 {
-	struct names names = {0};
+	struct names names = {.is_mutual = described != safetensors};
 	json_t *attributes;
 	int code;
 
-	if (!safetensors_has_tied(safetensors))
+	if (!safetensors_has_tied(described))
 		return 0;
-	code = json_text_parse_optional(safetensors_metadata_get(safetensors, "emad.attributes"), &attributes);
+	code = json_text_parse_optional(safetensors_metadata_get(described, "emad.attributes"), &attributes);
 	names.own = json_object_get(attributes, "emad.names");
 	if (code == 0)
 		code = names_read(json_object_get(attributes, "emad.tied"), safetensors, &names);
@@ -132,4 +135,16 @@ int safetensors_tie(struct safetensors *safetensors)
 		free(names.entries[i].name);
 	free(names.entries);
 	return code;
+}
+
+void safetensors_untie(struct safetensors *safetensors, uint32_t count)
+{
+	uint32_t kept_count = 0;
+
+	for (uint32_t i = 0; i < safetensors->entry_count; i++) {
+		if (safetensors->by_name[i] < count)
+			safetensors->by_name[kept_count++] = safetensors->by_name[i];
+	}
+	while (safetensors->entry_count > count)
+		free(safetensors->entries[--safetensors->entry_count].name);
 }

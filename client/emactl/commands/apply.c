@@ -61,7 +61,7 @@ static int apply_run(struct emactl *emactl)
 	}
 	file_progress_begin(&copying, emactl);
 	code = folder_apply(emactl->arguments[0], number, emactl->values[APPLY_TO], file_progress_progress, &copying, &info, &reason);
-	file_progress_end(&copying, code);
+	file_progress_end(&copying);
 	if (code) {
 		output_error(emactl, code, "%s", reason.text[0] ? reason.text : status_text(code));
 		return code == -EEXIST ? EX_CANTCREAT : output_exit_status(code);

@@ -201,6 +201,8 @@ static int copy_run(struct emactl *emactl)
 		(void)setrlimit(RLIMIT_NOFILE, &(struct rlimit){files.rlim_max, files.rlim_max});
 	(void)signal(SIGINT, on_signal);
 	(void)signal(SIGTERM, on_signal);
+	if (signal(SIGHUP, on_signal) == SIG_IGN)
+		(void)signal(SIGHUP, SIG_IGN);
 	for (unsigned i = 0; !status && i < emactl->argument_count; i++)
 		status = model_copy(&copying, emactl->arguments[i], name ? name : emactl->arguments[i]);
 	if (!copying.client->directory)

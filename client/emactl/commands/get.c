@@ -343,7 +343,7 @@ static int entry_get(struct getting *getting, bool may_repeat, int *ret_code)
 		code = summary_get(getting, &reason);
 	else
 		code = path ? npy_file(getting, path, &reason) : npy_write(getting, &reason);
-	file_progress_end(&getting->copying, code);
+	file_progress_end(&getting->copying);
 	*ret_code = code;
 	if (code == -EPIPE && !path)
 		return 0;

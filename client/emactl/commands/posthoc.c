@@ -43,7 +43,7 @@ static const struct command_option POSTHOC_OPTIONS[] = {
 	[POSTHOC_FROM] = {"from", 0, "DIR", "the snapshots, or state directories (default: as the daemon says)"},
 	[POSTHOC_FILES] = {"files", 0, NULL, "the arguments are snapshots or exported files; needs no daemon"},
 	[POSTHOC_DTYPE] = {"dtype", 'd', "DTYPE", "f64, f32, f16, bf16, f8_e4m3 or f8_e5m2 (default: as in the snapshots)"},
-	[POSTHOC_LIKE] = {"like", 'L', "BASE", "write a directory like this Hugging Face model instead of a file"},
+	[POSTHOC_LIKE] = {"like", 'L', "BASE", "write a copy of this checkpoint file or Hugging Face directory"},
 	[POSTHOC_SKIP] = LIKE_OPTION_SKIP,
 	[POSTHOC_DRY_RUN] = {"dry-run", 'n', NULL, "only show the weights, write nothing"},
 	{0},
@@ -129,9 +129,9 @@ static int posthoc_make(const struct emactl *emactl, const struct posthoc *posth
 		file_progress_begin(&copying, emactl);
 		options.progress = file_progress_progress;
 		options.context = &copying;
-		code = emad_posthoc(posthoc->snapshots.paths, posthoc->snapshots.path_count, posthoc->output.staged.path,
+		code = emad_posthoc(posthoc->snapshots.paths, posthoc->snapshots.path_count, posthoc->output.staged.text,
 		                    &options, &sum);
-		file_progress_end(&copying, code);
+		file_progress_end(&copying);
 		if (code)
 			return file_progress_error(emactl, code);
 		status = sum_output_finish(emactl, &posthoc->output, &sum->file_bytes);
@@ -173,7 +173,7 @@ static int posthoc_run(struct emactl *emactl)
 	int status = options_read(emactl, &posthoc.options);
 	const char *const *values = emactl->values;
 	const struct sum_output_options output = {values[POSTHOC_DRY_RUN] ? NULL : values[POSTHOC_OUTPUT], values[POSTHOC_LIKE],
-	                                          values[POSTHOC_SKIP], values[POSTHOC_DTYPE]};
+	                                          values[POSTHOC_DTYPE]};
 
 	if (!status)
 		status = sum_output_open(emactl, output, &posthoc.output);

@@ -1,7 +1,7 @@
 /*
  * Writes an average as a Hugging Face folder. Another folder of the model gives the small files, the names, the dtypes and the
  * division into files. For inference engines that follow a training, the new folder may hold only what differs from the one
- * before.
+ * before. If the base is a single file, so is the result.
  */
 #pragma once
 
@@ -11,7 +11,7 @@
 
 struct folder_export_info {
 	struct emad_export_info info; /* tensor_count and file_bytes are those of the folder's weights */
-	char note[512];               /* for the user: which tensors were copied from the other folder; or "" */
+	char note[2048];              /* lines for the user: what was copied from the base or left out; or "" */
 };
 
 /* What is remembered from one published version to the next. The caller zeroes it at first. */
@@ -31,7 +31,8 @@ void publication_finish(struct publication *publication);
 
 /*
  * Writes the newest version, or the one that options name, to path, where there must be nothing or an empty folder. The dtype
- * in options does not count. The folder appears whole or not at all. If the daemon takes the version back meanwhile, this tries
+ * in options does not count; if `like` is pickled, their context is a struct file_progress.
+ * The folder appears whole or not at all. If the daemon takes the version back meanwhile, this tries
  * again, three times in all. publication: NULL for a plain export. Codes of emad_export; STATUS_EARGUMENT: the average does not
  * fit `like`, or has trained tensors for which it has no place; mostly with a sentence.
  */

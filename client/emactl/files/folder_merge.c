@@ -252,7 +252,7 @@ static int folder_fill(struct job *job, const struct weights_folder *like, const
 
 	if (fd < 0)
 		return reason_set(reason, -errno, "cannot open %s: %s", input_file_name(path), strerrordesc_np(errno));
-	code = kept_files_create(like->path, false, &files, reason);
+	code = kept_files_create(like->path, NULL, &files, reason);
 	if (!code)
 		code = kept_files_write(files, false, fd, reason);
 	kept_files_destroy(files);
@@ -290,9 +290,9 @@ static int job_run(struct job *job, const char *path, struct reason *reason)
 		code = new_folder_begin(path, false, &target, reason);
 	if (code)
 		return code;
-	code = folder_fill(job, newest, target.temporary, reason);
+	code = folder_fill(job, newest, target.temporary.path, reason);
 	if (!code)
-		code = further_weights_merge(job->blend, target.temporary, job->blend->context, reason);
+		code = further_weights_merge(job->blend, target.temporary.path, job->blend->context, reason);
 	if (!code)
 		code = new_folder_commit(&target, reason);
 	new_folder_abandon(&target);

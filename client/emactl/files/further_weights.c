@@ -16,7 +16,6 @@
 #include <dirent.h>
 #include <errno.h>
 #include <fcntl.h>
-#include <fnmatch.h>
 #include <limits.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -31,40 +30,9 @@ static int model_filter(const struct dirent *entry)
 	return kept_files_is_of_model(entry->d_name);
 }
 
-static bool has_entry(const char *directory, const char *name)
-{
-	char path[PATH_MAX];
-
-	return snprintf(path, sizeof(path), "%s/%s", directory, name) < (int)sizeof(path) && access(path, F_OK) == 0;
-}
-
 static bool is_weights(const char *path)
 {
 	return kept_files_is_weights(path) || foreign_file_is_pickled(path) || name_ends(path, ".npy");
-}
-
-/* Whether an entry of a directory is its model once more in another format, or an earlier checkpoint of the run. */
-static bool is_apart(const char *directory, const char *name, const char *path)
-{
-	static const char *const FORMATS[] = {"*.h5",     "*.msgpack", "*.gguf",      "*.onnx*",   "*.ot",
-					      "*.tflite", "*.distcp",  "*.mlpackage", "openvino*", "checkpoint-[0-9]*"};
-	static const char *const OLDER[][2] = {
-		{"pytorch_model[!_]*", "model.safetensors"},
-		{"pytorch_model[!_]*", "model.safetensors.index.json"},
-		{"pytorch_model_fsdp*", "config.json"},
-		{"adapter_model.bin", "adapter_model.safetensors"},
-		{"diffusion_pytorch_model*.bin*", "diffusion_pytorch_model.safetensors"},
-	};
-
-	for (size_t i = 0; i < sizeof(FORMATS) / sizeof(FORMATS[0]); i++) {
-		if (fnmatch(FORMATS[i], name, 0) == 0)
-			return true;
-	}
-	for (size_t i = 0; i < sizeof(OLDER) / sizeof(OLDER[0]); i++) {
-		if (fnmatch(OLDER[i][0], name, 0) == 0 && has_entry(directory, OLDER[i][1]))
-			return true;
-	}
-	return has_entry(path, "trainer_state.json");
 }
 
 /* ---- one file of each checkpoint ------------------------------------------------------------------------------ */
@@ -204,7 +172,7 @@ static int subdirectory_merge(const struct place *place, int depth, struct reaso
 		return reason_set(reason, -errno, "cannot create %s: %s", input_file_name(output),
 				  strerrordesc_np(errno));
 	if (is_new)
-		code = kept_files_create(newest_of(place), false, &files, reason);
+		code = kept_files_create(newest_of(place), NULL, &files, reason);
 	if (!code)
 		code = kept_files_write(files, false, fd, reason);
 	kept_files_destroy(files);
@@ -223,7 +191,7 @@ static int entry_merge(const struct place *parent, const char *name, int depth, 
 	struct place place;
 	struct stat facts;
 	int code = place_enter(parent, name, &place);
-	const bool is_wanted = !code && !is_apart(newest_of(parent), name, newest_of(&place));
+	const bool is_wanted = !code && !kept_files_is_apart(newest_of(parent), name, newest_of(&place));
 
 	if (is_wanted && stat(newest_of(&place), &facts) == 0 && S_ISDIR(facts.st_mode)) {
 		/* The callback for Hugging Face's Trainer saves an EMA only once it has begun. */

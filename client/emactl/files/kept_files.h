@@ -5,6 +5,7 @@
 #pragma once
 
 #include <stdbool.h>
+#include <stddef.h>
 
 #include "proto/wire/status.h"
 
@@ -23,16 +24,40 @@ bool kept_files_is_of_model(const char *name);
 /* Whether a file of weights lies directly in a directory. */
 bool kept_files_has_weights(const char *path);
 
+/* Whether an entry of a directory is its model once more in another format, or an earlier checkpoint of the run. */
+bool kept_files_is_apart(const char *directory, const char *name, const char *path);
+
+enum kept_role {
+	KEPT_COPIED,
+	KEPT_REPLACED, /* the caller writes it */
+	KEPT_OMITTED,  /* it has the model's weights once more, and the user is told */
+	KEPT_UNWANTED, /* it is a part of the training's state */
+};
+
+struct kept_place {
+	const char *directory, *name, *path;
+	int depth; /* 0: it lies directly in the model's directory */
+};
+
+struct kept_sorter {
+	enum kept_role (*role_of)(const void *context, const struct kept_place *place);
+	const void *context;
+	bool holds_all; /* the files will perhaps be written whole */
+};
+
 /*
- * Keeps configuration, tokenizer and code, also from directories below, but not hidden names, the training's state,
- * or directories with weights of their own. with_weights: also keeps the weights that lie directly in the directory.
- * -errno with a sentence, -ENOMEM.
+ * Keeps a directory's files, also from directories below, but not hidden names and the states of optimizers. sorter:
+ * NULL keeps no weights, and no directory that has any. -errno with a sentence, -ENOMEM.
  */
-int kept_files_create(const char *path, bool with_weights, struct kept_files **ret_files, struct reason *reason);
+int kept_files_create(const char *path, const struct kept_sorter *sorter, struct kept_files **ret_files,
+		      struct reason *reason);
 void kept_files_destroy(struct kept_files *files);
 
-/* Writes the files into an open directory, and syncs them. -errno with a sentence. */
-int kept_files_write(const struct kept_files *files, bool with_weights, int directory, struct reason *reason);
+/* Appends the omitted paths to a list with commas, each without its first bytes. */
+void kept_files_name_omitted(const struct kept_files *files, size_t skipped_bytes, char *text, size_t capacity);
+
+/* Writes the copied files, or all that are held, into an open directory, and syncs them. -errno with a sentence. */
+int kept_files_write(const struct kept_files *files, bool is_whole, int directory, struct reason *reason);
 
 /* Copies one file, and syncs it. -errno with a sentence. */
 int kept_files_copy(const char *from, const char *to, struct reason *reason);

@@ -12,7 +12,14 @@
 			.is_pattern = true                                                                             \
 	}
 
-/* Opens the directory of --like, unless `path` is NULL. Returns 0, or prints an error and returns an exit status. */
-int like_option_open(const struct emactl *emactl, const char *path,
-		     int (*open)(const char *, struct weights_folder **, struct reason *),
-		     struct weights_folder **ret_like);
+/* Opens the base of --like, unless `path` is NULL. Returns 0, or prints an error and returns an exit status. */
+int like_option_open(const struct emactl *emactl, const char *path, struct weights_folder **ret_like);
+
+/* Prints the note of an export, which may have several lines or none. */
+void like_option_notes(const struct emactl *emactl, const char *notes);
+
+bool like_option_is_directory(const struct weights_folder *like);
+
+/* The ending for the name of a result, such as ".pt", by which tools tell the format; "" for a directory. like may be
+ * NULL. */
+const char *like_option_ending(const struct weights_folder *like);

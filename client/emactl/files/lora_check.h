@@ -6,7 +6,12 @@
 
 #include <stddef.h>
 
+#include "proto/format/safetensors.h"
 #include "proto/wire/status.h"
 
-/* STATUS_EMANIFEST if these are the directories or files of PEFT adapters with different scales. */
+/* STATUS_EMANIFEST if these directories or files have PEFT adapters with different scales, or of runs that recorded
+ * none. */
 int lora_check(const char *const *paths, size_t count, struct reason *reason);
+
+/* STATUS_EARGUMENT if an EMA has recorded other scales than the adapter that --like names. */
+int lora_check_base(const struct safetensors *average, const char *base, struct reason *reason);

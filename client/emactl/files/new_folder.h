@@ -10,11 +10,12 @@
 
 #include <stdbool.h>
 
+#include "client/files/temporary.h"
 #include "proto/wire/status.h"
 
 struct new_folder {
-	char *path;      /* owned, like the next member; absolute if the folder exists already */
-	char *temporary; /* where the folder lies until it is renamed */
+	char *path;      /* owned; absolute if the folder exists already */
+	struct temporary temporary; /* where the folder lies until it is renamed */
 	int fd;
 	bool replaces;   /* another folder may be there, which the new one replaces at once */
 };
@@ -36,9 +37,6 @@ void folder_unlock(struct folder_lock *lock);
 int new_folder_begin(const char *path, bool replaces, struct new_folder *ret_folder, struct reason *reason);
 int new_folder_commit(struct new_folder *folder, struct reason *reason);
 void new_folder_abandon(struct new_folder *folder);
-
-/* Whether a name is that of a folder which was never finished. */
-bool new_folder_is_temporary(const char *name);
 
 /*
  * Removes a folder. It gets another name first, so that nobody finds a part of it. What cannot be deleted yet

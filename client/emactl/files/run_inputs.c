@@ -4,7 +4,6 @@
 #include "client/emactl/files/run_inputs.h"
 
 #include "client/emactl/files/kept_files.h"
-#include "client/emactl/files/new_folder.h"
 #include "client/emactl/requests/ask.h"
 #include "client/emactl/requests/best.h"
 #include "client/emactl/requests/whole_runs.h"
@@ -13,7 +12,7 @@
 #include "proto/util/name.h"
 
 #include <errno.h>
-#include <libgen.h>
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <unistd.h>
@@ -30,28 +29,18 @@ static void characters_replace(char *text, char from, char to)
 		*at = to;
 }
 
-static void directory_remove(void *directory)
-{
-	(void)folder_remove(directory, &(struct reason){""});
-}
-
 static int directory_make(const struct emactl *emactl, const char *output, struct run_inputs *inputs)
 {
 	const char *temporary = getenv("TMPDIR");
-	char parent[PATH_MAX];
+	struct reason reason = {""};
+	char beside[PATH_MAX];
+	int code;
 
-	(void)snprintf(parent, sizeof(parent), "%s", output ? output : "");
-	(void)snprintf(inputs->directory, sizeof(inputs->directory), "%s/.emad-merge-XXXXXX",
-		       output      ? dirname(parent)
-		       : temporary ? temporary
-				   : "/var/tmp");
-	if (mkdtemp(inputs->directory)) {
-		file_progress_on_interrupt(directory_remove, inputs->directory);
-		return 0;
-	}
-	(void)output_error(emactl, -errno, "cannot create %s: %s", inputs->directory, status_text(-errno));
-	inputs->directory[0] = '\0';
-	return file_progress_exit_status(-EACCES);
+	(void)snprintf(beside, sizeof(beside), "%s/emad-merge", temporary ? temporary : "/var/tmp");
+	code = scratch_open(&inputs->scratch, output ? output : beside, &reason);
+	if (code)
+		(void)output_error(emactl, code, "%s", reason.text);
+	return code ? file_progress_exit_status(-EACCES) : 0;
 }
 
 /* Fails unless this client has the whole model. Mistyped paths end here, too. */
@@ -90,7 +79,7 @@ static int version_export(const struct emactl *emactl, struct emad_client *clien
 	characters_replace(*ret_path + strlen(directory) + 1, '/', '%');
 	file_progress_begin(&copying, emactl);
 	code = emad_export(client, version->model, profile, *ret_path, &options, NULL);
-	file_progress_end(&copying, code);
+	file_progress_end(&copying);
 	return code ? file_progress_error(emactl, code) : 0;
 }
 
@@ -139,32 +128,42 @@ int run_inputs_open(const struct emactl *emactl, const char *best, const char *o
 			status = *path ? 0 : output_error(emactl, EMAD_EMEMORY, "not enough memory for a path");
 			continue;
 		}
-		status = ret_inputs->directory[0] ? 0 : directory_make(emactl, output, ret_inputs);
+		status = run_inputs_has_runs(ret_inputs) ? 0 : directory_make(emactl, output, ret_inputs);
 		if (!status)
-			status = run_export(emactl, text, best, ret_inputs->directory, path);
+			status = run_export(emactl, text, best, ret_inputs->scratch.directory.path, path);
 	}
 	return ret_inputs->paths ? status : output_error(emactl, EMAD_EMEMORY, "not enough memory for the paths");
 }
 
-void run_inputs_name(const struct run_inputs *inputs, struct emad_sum *sum)
+bool run_inputs_has_runs(const struct run_inputs *inputs)
 {
-	const size_t bytes = strlen(inputs->directory);
+	return inputs->scratch.directory.path[0] != '\0';
+}
 
-	for (size_t i = 0; bytes > 0 && i < sum->part_count; i++) {
+void run_inputs_name(struct emad_sum *sum)
+{
+	for (size_t i = 0; i < sum->part_count; i++) {
 		char *path = (char *)(uintptr_t)sum->parts[i].path;
+		const char *name = temporary_shown(path);
 
-		if (strncmp(path, inputs->directory, bytes) != 0)
-			continue;
-		memmove(path, path + bytes + 1, strlen(path + bytes));
-		characters_replace(path, '%', '/');
+		if (name != path)
+			characters_replace(memmove(path, name, strlen(name) + 1), '%', '/');
 	}
+}
+
+int run_inputs_error(const struct emactl *emactl, const struct run_inputs *inputs, int code, const char *text)
+{
+	struct reason reason;
+
+	(void)reason_set(&reason, code, "%s", text);
+	if (run_inputs_has_runs(inputs))
+		characters_replace(reason.text, '%', '/');
+	return output_error(emactl, code, "%s", reason.text);
 }
 
 void run_inputs_close(struct run_inputs *inputs)
 {
-	file_progress_on_interrupt(NULL, NULL);
-	if (inputs->directory[0])
-		directory_remove(inputs->directory);
+	scratch_close(&inputs->scratch);
 	for (unsigned i = 0; i < inputs->count; i++)
 		free(inputs->paths[i]);
 	free(inputs->paths);

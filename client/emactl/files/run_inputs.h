@@ -6,12 +6,11 @@
 #pragma once
 
 #include "client/emactl/emactl.h"
-
-#include <limits.h>
+#include "client/emactl/terminal/file_progress.h"
 
 struct run_inputs {
-	char directory[PATH_MAX]; /* of the temporary files; "": no argument names a run */
-	char **paths;             /* owned, with its strings; one for each argument of the command */
+	struct scratch scratch; /* open if any argument names a run */
+	char **paths;           /* owned, with its strings; one for each argument of the command */
 	unsigned count;
 };
 
@@ -22,6 +21,11 @@ struct run_inputs {
 int run_inputs_open(const struct emactl *emactl, const char *best, const char *output, struct run_inputs *ret_inputs);
 
 /* Gives the parts of a sum the names of their runs instead of those of the temporary files. */
-void run_inputs_name(const struct run_inputs *inputs, struct emad_sum *sum);
+void run_inputs_name(struct emad_sum *sum);
+
+/* As output_error, with the same change of names. */
+int run_inputs_error(const struct emactl *emactl, const struct run_inputs *inputs, int code, const char *text);
+
+bool run_inputs_has_runs(const struct run_inputs *inputs);
 
 void run_inputs_close(struct run_inputs *inputs);

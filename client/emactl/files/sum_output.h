@@ -1,6 +1,6 @@
 /*
- * Where merge and posthoc put their result. They write a safetensors file, which then becomes a file of torch.save, or
- * with --like a directory. All functions return 0, or print an error and return an exit status.
+ * Where a command puts its weights. It writes a safetensors file, which may then become a file of torch.save, or a copy
+ * of the base of --like. All functions return 0, or print an error and return an exit status.
  */
 #pragma once
 
@@ -8,14 +8,15 @@
 #include "client/emactl/files/torch_file.h"
 
 struct sum_output {
-	const char *path;                /* NULL: nothing is written */
-	struct weights_folder *like;     /* owned; NULL without --like */
-	struct torch_file_staged staged; /* the safetensors file to write */
+	const char *path;            /* NULL: nothing is written */
+	struct weights_folder *like; /* owned; NULL without --like */
+	struct scratch scratch;
+	struct scratch_path staged; /* the safetensors file to write */
 };
 
 /* The values of a command's options, or NULL. */
 struct sum_output_options {
-	const char *path, *like, *skip, *dtype;
+	const char *path, *like, *dtype;
 };
 
 /* Checks that the result can be made. sum_output_close must follow. */

@@ -1,8 +1,5 @@
 /*
  * Lets commands write the format of torch.save, which needs the Python package.
- *
- * A command that writes safetensors supports an output such as "best.pt" with three calls. It calls torch_file_check
- * before its work, writes to the path from torch_file_staged, and then calls torch_file_finish to convert that file.
  */
 #pragma once
 
@@ -10,26 +7,11 @@
 #include "client/emactl/terminal/file_progress.h"
 #include "proto/wire/status.h"
 
-#include <limits.h>
-
-struct torch_file_staged {
-	char path[PATH_MAX + 32];
-};
-
 /*
  * Checks that emad writes the format that `path` names, and that PyTorch is installed if it is needed. `path` may be
  * NULL. Returns 0, or prints an error and returns an exit status.
  */
 int torch_file_check(const struct emactl *emactl, const char *path);
-
-/* Returns where to write the safetensors file: a temporary path if `path` names a PyTorch file, or else `path`. */
-struct torch_file_staged torch_file_staged(const char *path);
-
-/*
- * If `path` names a PyTorch file, converts the temporary file to it, and stores the size in *file_bytes unless that is
- * NULL. The temporary file is removed even on failure. Returns 0, or prints an error and returns an exit status.
- */
-int torch_file_finish(const struct emactl *emactl, const char *path, uint64_t *file_bytes);
 
 /*
  * Runs a module of the Python package with the arguments `words` (see foreign_file_start), and shows its progress.

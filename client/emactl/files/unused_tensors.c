@@ -83,24 +83,18 @@ static bool is_further_layer(const char *name, size_t prefix_bytes, const struct
 	return false;
 }
 
-/* Whether the directory takes most of the EMA, or is mostly filled from one module of it, and has all of its layers. */
+/* Whether the directory has all layers of the EMA. The export itself refuses other tensors that have no place. */
 static bool is_same_model(const struct average_tensors *tensors, const struct safetensors *average, const char *prefix,
 			  const bool *is_used)
 {
-	uint32_t used_count = 0, module_count = 0;
-
 	for (uint32_t i = 0; i < average->entry_count; i++) {
 		const char *name = average->entries[i].name;
 
-		if (strncmp(name, prefix, strlen(prefix)) != 0)
-			continue;
-		if (!is_used[i] && is_further_layer(name, strlen(prefix), average, is_used))
+		if (!is_used[i] && strncmp(name, prefix, strlen(prefix)) == 0 &&
+		    is_further_layer(name, strlen(prefix), average, is_used))
 			return false;
-		module_count++;
-		used_count += is_used[i];
 	}
-	return 2 * used_count > average->entry_count ||
-	       (2 * used_count > module_count && 2 * tensors->found_count > tensors->count);
+	return tensors->found_count > 0;
 }
 
 const struct average_tensor *unused_tensors_check(const struct average_tensors *tensors,

@@ -45,19 +45,25 @@ static uint64_t room_needed(const struct safetensors *like, struct safetensors_r
 	return safetensors_header_need(&header) + more;
 }
 
-int weights_file_begin(struct weights_file *file, int folder, const char *name, const struct safetensors *like,
+int weights_file_create(int folder, const char *name)
+{
+	return openat(folder, name, O_WRONLY | O_CREAT | O_TRUNC | O_CLOEXEC, 0666);
+}
+
+int weights_file_begin(struct weights_file *file, int fd, const char *name, const struct safetensors *like,
                        const struct safetensors_metadata *metadata, uint32_t metadata_count, struct reason *reason)
 {
 	uint64_t room;
 
-	*file = (struct weights_file){.name = name, .fd = -1};
+	*file = (struct weights_file){.name = name, .fd = fd};
+	if (fd < 0)
+		return file_errno(file, "create", reason);
 	file->rows = calloc((size_t)like->entry_count + 1, sizeof(*file->rows));
 	if (!file->rows)
 		return -ENOMEM;
 	room = room_needed(like, file->rows, metadata, metadata_count);
 	file->room_bytes = (room + ALIGNMENT - 1) / ALIGNMENT * ALIGNMENT;
-	file->fd = openat(folder, name, O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC, 0666);
-	return file->fd < 0 ? file_errno(file, "create", reason) : 0;
+	return 0;
 }
 
 static int bytes_write(const struct weights_file *file, const void *bytes, size_t count, uint64_t offset,

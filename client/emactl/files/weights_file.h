@@ -2,7 +2,7 @@
  * Writes a safetensors file whose tensors are known only when they have been written. The header comes last, into room that was
  * left for it.
  *
- *     weights_file_begin     creates the file in a folder, with room for the header
+ *     weights_file_begin     takes an empty file, and leaves room for the header
  *     weights_file_write     writes bytes of a tensor
  *     weights_file_tensor    ends the tensor, and keeps its row for the header
  *     weights_file_forget    in place of weights_file_tensor: drops the tensor
@@ -25,8 +25,14 @@ struct weights_file {
 	struct safetensors_row *rows; /* owned; their texts are borrowed until weights_file_end */
 };
 
-/* Creates the file, with room for the tensors of `like` and for metadata whose texts are as long as these. -errno with a sentence. */
-int weights_file_begin(struct weights_file *file, int folder, const char *name, const struct safetensors *like,
+/* Returns the descriptor of an empty file in a folder, or -1 with errno. */
+int weights_file_create(int folder, const char *name);
+
+/*
+ * Leaves room for the tensors of `like` and for metadata whose texts are as long as these. fd: is taken over; -1: errno says why
+ * there is none. -errno with a sentence.
+ */
+int weights_file_begin(struct weights_file *file, int fd, const char *name, const struct safetensors *like,
                        const struct safetensors_metadata *metadata, uint32_t metadata_count, struct reason *reason);
 int weights_file_write(struct weights_file *file, const void *bytes, size_t byte_count, struct reason *reason);
 void weights_file_tensor(struct weights_file *file, struct safetensors_row row);

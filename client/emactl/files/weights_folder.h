@@ -27,7 +27,10 @@ struct weights_folder {
 	uint32_t component_count;
 	struct weights_folder **components; /* owned */
 	bool is_component;
+	bool is_file;    /* --like names a file, which is the only part */
+	bool is_pickled; /* torch.save has written that file, so there is no part */
 	bool may_have_twins;
+	bool is_served;     /* it is the base of published versions */
 	bool is_merged;     /* it is an input of a merge */
 	bool is_checkpoint; /* Hugging Face's Trainer has written it */
 	const char *const *skipped; /* borrowed; only for --like: the patterns of --skip, and then NULL */
@@ -43,7 +46,7 @@ struct weights_folder {
 int weights_folder_open(const char *path, struct weights_folder **ret_folder, struct reason *reason);
 
 /*
- * Opens the folder of --like. As weights_folder_open, but one with a model_index.json is read as a pipeline, and all that an export
+ * Opens the file or folder of --like. As weights_folder_open, but one with a model_index.json is read as a pipeline, and all that an export
  * needs stays available if the folder is deleted. Files beside an index that have other tensors are parts, too.
  */
 int weights_folder_open_any(const char *path, struct weights_folder **ret_folder, struct reason *reason);

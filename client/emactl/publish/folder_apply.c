@@ -317,7 +317,8 @@ static int part_write(struct apply *apply, struct weights_part *part, struct rea
 		metadata[count++] = (struct safetensors_metadata){contents->entries[i].name, checksums[i]};
 	}
 	if (!code)
-		code = weights_file_begin(&file, apply->folder.fd, part->name, contents, metadata, count, reason);
+		code = weights_file_begin(&file, weights_file_create(apply->folder.fd, part->name), part->name,
+		                          contents, metadata, count, reason);
 	for (uint32_t i = 0; i < contents->entry_count && !code; i++)
 		code = tensor_write(apply, &file, part, &contents->entries[i], checksums[i], reason);
 	if (!code)
@@ -362,7 +363,7 @@ static int state_write(const struct apply *apply, struct reason *reason)
 static int folder_write(struct apply *apply, struct reason *reason)
 {
 	struct kept_files *files = NULL;
-	int code = kept_files_create(apply->base->path, false, &files, reason);
+	int code = kept_files_create(apply->base->path, NULL, &files, reason);
 
 	if (!code)
 		code = kept_files_write(files, false, apply->folder.fd, reason);

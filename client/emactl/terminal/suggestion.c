@@ -43,11 +43,16 @@ static struct shell_word urls_without_passwords(const char *urls, size_t bytes)
 	struct shell_word copy;
 
 	snprintf(copy.text, sizeof(copy.text), "%.*s", (int)bytes, urls);
-	for (char *url = copy.text; (url = strcasestr(url, "tcp://")); url++) {
-		const char *sign = memrchr(url, '@', strcspn(url, ","));
+	for (char *url = copy.text; *url; url += strspn(url, ",")) {
+		const size_t url_bytes = strcspn(url, ",");
+		const char *sign = memrchr(url, '@', url_bytes), *scheme = memmem(url, url_bytes, "://", strlen("://"));
+		/* The path of a socket may have an '@', but it has no port behind that. */
+		const bool is_network = scheme ? scheme - url >= 3 && strncasecmp(scheme - 3, "tcp", 3) == 0
+					       : sign && memchr(sign, ':', url_bytes - (size_t)(sign - url));
 
-		if (sign)
-			memmove(url + strlen("tcp://"), sign + 1, strlen(sign + 1) + 1);
+		if (sign && is_network)
+			memmove(url + (scheme ? scheme + strlen("://") - url : 0), sign + 1, strlen(sign + 1) + 1);
+		url += strcspn(url, ",");
 	}
 	return copy;
 }

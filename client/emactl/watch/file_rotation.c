@@ -4,7 +4,6 @@
 #include "client/emactl/watch/file_rotation.h"
 
 #include "client/emactl/files/new_folder.h"
-#include "client/emactl/requests/fields.h"
 #include "proto/wire/limits.h"
 
 #include <errno.h>
@@ -21,11 +20,6 @@ void file_rotation_finish(struct file_rotation *rotation)
 {
 	json_decref(rotation->written);
 	json_decref(rotation->loaded);
-}
-
-void file_rotation_temporary(const struct file_rotation *rotation, char ret_path[PATH_MAX])
-{
-	snprintf(ret_path, PATH_MAX, "%s/.emad-watch-%d-%" PRIu64 ".tmp", rotation->directory, (int)getpid(), fields_now_us());
 }
 
 static int name_claim(const struct file_rotation *rotation, const char *path)
@@ -47,8 +41,7 @@ int file_rotation_add(struct file_rotation *rotation, const char *model, const c
 	for (char *slash = name; (slash = strchr(slash, '/'));)
 		*slash = '%';
 	for (unsigned next = 2; code == -EEXIST; next++) {
-		snprintf(claimed, sizeof(claimed), "%s/%s%s%s", rotation->directory, name, number,
-		         rotation->has_directories ? "" : ".safetensors");
+		snprintf(claimed, sizeof(claimed), "%s/%s%s%s", rotation->directory, name, number, rotation->ending);
 		code = name_claim(rotation, claimed);
 		snprintf(number, sizeof(number), "-%u", next);
 	}

@@ -15,7 +15,8 @@
 #include "proto/wire/status.h"
 
 struct file_rotation {
-	const char *directory; /* borrowed */
+	const char *directory; /* borrowed, like the next member */
+	const char *ending;    /* of the names */
 	bool has_directories;
 	uint64_t keep;   /* how many stay for each profile; 0: all */
 	json_t *written; /* owned, like the next member; an array of paths for each profile, oldest first */
@@ -23,9 +24,6 @@ struct file_rotation {
 };
 
 void file_rotation_finish(struct file_rotation *rotation);
-
-/* Makes a path that nobody else uses, for a version whose step is not known yet. */
-void file_rotation_temporary(const struct file_rotation *rotation, char ret_path[PATH_MAX]);
 
 /* Renames what was written at `path`, and stores its new path there. It is removed on failure: -errno with a sentence. */
 int file_rotation_add(struct file_rotation *rotation, const char *model, const char *profile, uint64_t step,

@@ -10,10 +10,12 @@ import errno
 import importlib.util
 import json
 import os
+import re
 import shutil
 import signal
 import sys
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -34,16 +36,8 @@ def _convert(written: str, target: str) -> dict[str, Any]:
     return {"file_bytes": os.path.getsize(target)}
 
 
-def _merge(mode: str, output: str, shape: str, dtype: str, key: str, *paths: str) -> dict[str, Any]:
-    os.environ["OPENBLAS_NUM_THREADS"] = "1"  # NumPy would otherwise start an unused thread for each core.
-    from ._files.merged_files import Merge  # Import late, because it needs NumPy.
-    from ._files.weight_parts import Checkpoint
-
-    if mode == "write-or-copy" and not Checkpoint(Path(paths[-1])).has_tensors():
-        with open(paths[-1], "rb") as source, replacing(Path(output)) as copy:
-            shutil.copyfileobj(source, copy)
-        return {}
-    merged, shown = Merge(paths, Path(output) if output else None, shape, dtype or None, key), 0.0
+def _progress_printer() -> Callable[[int, int], None]:
+    shown = 0.0
 
     def on_progress(done: int, total: int) -> None:
         nonlocal shown
@@ -51,7 +45,26 @@ def _merge(mode: str, output: str, shape: str, dtype: str, key: str, *paths: str
             shown = time.monotonic()
             print(json.dumps([done, total]), flush=True)
 
-    size = merged.write("merged", on_progress) if mode != "dry" else 0
+    return on_progress
+
+
+def _fill(base: str, weights: str, output: str, skipped: str) -> dict[str, Any]:
+    from ._files.merged_files import Fill  # Import late, because it needs NumPy.
+
+    fill = Fill(Path(base), Path(weights), Path(output), json.loads(skipped))
+    return {"file_bytes": fill.write("", _progress_printer()), "note": _printable("\n".join(fill.warnings))}
+
+
+def _merge(mode: str, output: str, shape: str, dtype: str, key: str, *paths: str) -> dict[str, Any]:
+    from ._files.merged_files import Merge  # Import late, because it needs NumPy.
+    from ._files.weight_parts import Checkpoint
+
+    if mode == "write-or-copy" and not Checkpoint(Path(paths[-1])).has_tensors():
+        with open(paths[-1], "rb") as source, replacing(Path(output)) as copy:
+            shutil.copyfileobj(source, copy)
+        return {}
+    merged = Merge(paths, Path(output) if output else None, shape, dtype or None, key)
+    size = merged.write("merged", _progress_printer()) if mode != "dry" else 0
     return {
         "steps": merged.sort_keys,
         "shown_steps": [share.step for share in merged.shares],
@@ -73,14 +86,17 @@ def _on_terminate(number: int, _frame: Any) -> NoReturn:
 
 
 def _printable(text: str) -> str:
-    return text.encode(errors="replace").decode()
+    """Removes what JSON cannot have, and emactl's temporary directories from paths, as temporary_shown() does."""
+    return re.sub(r"[^'\s]*\.emad-export-[-\w]+\.tmp/", "", text.encode(errors="replace").decode())
 
 
 def main() -> int:
     """Runs the function that the first argument names, with the other arguments."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, _on_terminate)
-    functions: dict[str, Any] = {"check": _check, "convert": _convert, "merge": _merge}
+    os.environ["OPENBLAS_NUM_THREADS"] = "1"  # NumPy would otherwise start an unused thread for each core.
+    functions: dict[str, Any] = {"check": _check, "convert": _convert, "fill": _fill, "merge": _merge}
     try:
         answer = functions[sys.argv[1]](*sys.argv[2:])
     except (Error, OSError) as error:

@@ -208,6 +208,8 @@ def test_a_hint_for_a_directory_reads_that_directory(job: Job) -> None:
         ("", {}, "emactl history net"),
         ("", {"EMAD_SOCKET": "node://0"}, "EMAD_SOCKET=node://0 emactl history net"),
         ("-s tcp://bob:se@cret@localhost:1", {"EMAD_STATE_DIR": "/a"}, "emactl history net --socket tcp://localhost:1"),
+        ("-s bob:secret@localhost:1", {}, "emactl history net --socket localhost:1"),
+        ("-s /run/user@1000/emad.sock", {}, "emactl history net --socket /run/user@1000/emad.sock"),
         ("-s localhost:1,localhost:2", {}, "emactl history net --socket localhost:1"),
         ("-s localhost:1", {"EMAD_TLS_CA": "/ca"}, "EMAD_TLS_CA=/ca emactl history net --socket localhost:1"),
     ],

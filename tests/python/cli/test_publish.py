@@ -202,7 +202,8 @@ def test_no_version_is_looked_at_for_each_that_is_built_on_it(training, emactl, 
             assert publisher.stdout.readline().startswith(f"step {step}: ")
             if step == 5:
                 (to / "weight_v000002" / "model.safetensors.index.json").write_text("nothing that can be read")
-        assert publisher.communicate(timeout=WAIT_SECONDS)[1] == ""
+        (note,) = publisher.communicate(timeout=WAIT_SECONDS)[1].splitlines()
+        assert note.endswith("checkpoint-5, pytorch_model.bin")
     assert len(versions(to)) == 7
 
 

@@ -341,6 +341,39 @@ def merged(path: Path) -> tuple[float, list[tuple[str, float]]]:
         )
 
 
+@pytest.mark.parametrize("place", ["memory", "disk"])
+def test_prune_counts_the_files_once_that_a_checkpoint_shares_with_a_version(sweep: Sweep, place: str) -> None:
+    sweep.train("s/d", [3, 2, 1])
+    if place == "disk":
+        sweep.restart()
+    kept = sum(row["kept_disk_bytes"] for row in sweep.rows("prune", "s/*"))
+    assert kept == pytest.approx(sweep.stored_bytes(), abs=SIZE // 10)
+    assert sum(row["disk_bytes"] for row in sweep.rows("list")) == pytest.approx(kept, abs=SIZE // 10)
+
+
+def test_a_run_whose_only_checkpoint_is_damaged_is_called_damaged(sweep: Sweep) -> None:
+    sweep.train("s/d", [3, 2, 1])
+    sweep.out("prune", "s/d")
+    assert sweep.daemon.stop() == 0
+    with open(max(sweep.state.glob("checkpoints/s%d/*/ema.safetensors")), "r+b") as file:
+        file.seek(-5, os.SEEK_END)
+        file.write(b"\x55")
+    sweep.daemon.start()
+    for command in ("export s/d --best loss -o a", "export s/d -o a", "export s/d@3 -o a", "show s/d", "scores s/d"):
+        done = sweep.run(*command.split())
+        assert done.returncode != 0 and "damaged" in done.stderr, command
+    assert "damaged" in sweep.rows("list", "s/d")[0]["error"]
+    sweep.train("s/d", [1], 700, resume="auto")
+    assert sweep.rows("list", "s/d")[0]["step"] == 1
+
+
+def test_a_refused_merge_names_its_runs(sweep: Sweep) -> None:
+    with sweep.client.trainer("s/other", {"v": np.ones(3, "f4")}) as trainer:
+        trainer.push(1, {"v": np.ones(3, "f4")}, wait=True)
+    said = sweep.run("merge", "s/other", "s/a", "-o", "soup.safetensors").stderr
+    assert "emactl: s/other has no tensor" in said and ".emad" not in said
+
+
 def test_merge_takes_runs_as_it_takes_files(sweep: Sweep, tmp_path: Path) -> None:
     (tmp_path / "out").mkdir()
     soup = tmp_path / "out/soup.safetensors"

@@ -112,3 +112,75 @@ def test_rules_and_attributes_pass_through_a_file_of_torch_save(client, name, tm
     emad.migrate.start(client, f"{name}-again", emad.migrate.load(tmp_path / "ema.pt"))
     with client.view(f"{name}-again", "slow") as view:
         assert (view.attributes, view.image_metadata["emad.rules"]) == ({"classes": ["cat"]}, "copy=1.*")
+
+
+def normed(seed, norm):
+    torch.manual_seed(seed)
+    return torch.nn.Sequential(norm(torch.nn.Linear(3, 3)), torch.nn.Linear(3, 1))
+
+
+@pytest.mark.filterwarnings("ignore::FutureWarning")
+@pytest.mark.parametrize("spelling", ["weight_g", "no dots", "underscores"])
+def test_names_that_a_loader_or_an_ema_class_has_changed_are_continued(client, name, start, imported, spelling):
+    average, model = (normed(seed, torch.nn.utils.parametrizations.weight_norm) for seed in (1, 2))
+    if spelling == "weight_g":
+        state = normed(1, torch.nn.utils.weight_norm).state_dict()
+        average.load_state_dict(state)
+    else:
+        state = {key.replace(".", "_" * (spelling != "no dots")): one for key, one in average.state_dict().items()}
+    imported(state, "--updates", COUNT, "--profile", "ema=swa")
+    with start("ModelEMA", model, resume="adapt") as ema:
+        ema.update(model)
+    raw = model.state_dict()
+    assert_stored(
+        client, name, {key: 0.9 * one + 0.1 * raw[key] for key, one in average.state_dict().items()}, COUNT + 1
+    )
+
+
+@pytest.mark.parametrize(
+    "layer",
+    [
+        {"old.weight": (3, 3), "old.bias": (3,), "gone.bias": (7,)},
+        {"0.experts.0.w": (1, 3), "0.experts.1.w": (2, 3), "0.bias": (3,), "gone.bias": (7,)},
+        {"0.weight": (3, 3), "0.beta": (3,)},
+    ],
+    ids=["renamed", "stacked", "vector"],
+)
+def test_a_converted_layer_is_refused_until_it_is_dropped(client, name, start, imported, layer):
+    model = network()
+    head = {key: one + 1 for key, one in model.state_dict().items() if key.startswith("1.")}
+    state = head | {key: torch.ones(shape) for key, shape in layer.items()}
+    imported(state, "--updates", COUNT, "--profile", "ema=swa")
+    with pytest.raises(emad.ManifestError, match=";drop="):
+        start("ModelEMA", model, resume="adapt")
+    assert_stored(client, name, state, COUNT)
+    imported(state, "--replace", "--updates", COUNT, "--profile", "ema=swa" + "".join(f";drop={key}" for key in layer))
+    with pytest.warns(emad.ResumeWarning, match="'0.bias'"):
+        ema = start("ModelEMA", model, resume="adapt")
+    with ema:
+        ema.update(model)
+        torch.testing.assert_close(ema.ema[1].bias, model[1].bias + 0.9)
+
+
+def test_added_and_removed_tensors_need_adapt_and_are_named(name, start, imported):
+    model = network()
+    state = {key: one + 1 for key, one in model.state_dict().items()} | {"aux.weight": torch.ones(5, 3)}
+    model.append(torch.nn.Linear(1, 2))
+    imported(state, "--updates", COUNT, "--profile", "ema=swa")
+    with pytest.raises(emad.ManifestError, match="adapt"):
+        start("ModelEMA", model)
+    with pytest.warns(emad.ResumeWarning, match="'2.weight', '2.bias'.*'aux.weight'"):
+        ema = start("ModelEMA", model, resume="adapt")
+    with ema:
+        ema.update(model)
+        torch.testing.assert_close((ema.ema[0].bias, ema.ema[2].bias), (model[0].bias + 0.9, model[2].bias))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("has_weights", [True, False])
+def test_names_without_dots_under_a_key_are_restored_or_warned_of(caplog, has_weights):
+    state = network().state_dict()
+    tracker = {"decay": 0.9, "shadow_values": {key.replace(".", ""): one for key, one in state.items()}}
+    checkpoint = {"tracker": tracker, "training": {"weights": network().state_dict()} if has_weights else {}}
+    loaded = emad.migrate.load(checkpoint, key="tracker.shadow_values")
+    assert (list(loaded.tensors) == list(state), "dots" in caplog.text) == (has_weights, not has_weights)

@@ -93,7 +93,7 @@ def test_an_average_becomes_a_folder_like_another(run, client, name, tmp_path):
         like.weights["model.other"] = numpy.zeros(1, numpy.float32)
         save_file({"model.other": like.weights["model.other"]}, like.path / "model-00002-of-00002.safetensors")
         result = run("export", name, "--like", like.path, "-o", tmp_path / "never")
-        assert result.returncode == USAGE and "'model.other', which the EMA lacks" in result.stderr
+        assert result.returncode == USAGE and "no place for 3 of" in result.stderr
         assert sorted(os.listdir(tmp_path)) == ["like", "out"]
 
 

@@ -2,9 +2,11 @@
 
 import functools
 import json
+import os
 import pickle
 import shutil
 import subprocess
+from pathlib import Path
 
 import emad
 import numpy
@@ -50,11 +52,11 @@ def base(tmp_path):
 def export(run, client, name, tmp_path):
     """Exports an EMA with tensors of these names. Returns its values, the command's result, and the tensors that were written."""
 
-    def call(names, *options, schedule="constant:decay=0.5"):
+    def call(names, *options, schedule="constant:decay=0.5", read="*.safetensors"):
         values = values_of(names, 1)
         with client.trainer(name, values, profiles={"ema": schedule}):
             done = run("export", name, "--like", tmp_path / "base", "-o", tmp_path / "out", *options)
-        return list(values.values()), done, next(map(safetensors.load_file, tmp_path.glob("out/*.safetensors")), None)
+        return list(values.values()), done, next(map(safetensors.load_file, tmp_path.glob(f"out/{read}")), None)
 
     return call
 
@@ -165,10 +167,10 @@ def test_other_copies_of_the_model_are_no_heads(base, export, tmp_path):
         save(HEAD, tmp_path / "base" / file)
     (tmp_path / "base/checkpoint-1/trainer_state.json").write_text("{}")
     values, done, written = export(
-        [*BODY, *HEAD, *under("teacher.", BODY[:2])], "--skip", "v_head", "--skip", "teacher"
+        [*BODY, *HEAD, *under("teacher.", BODY[:2])], "--skip", "v_head", "--skip", "teacher", read="model.safetensors"
     )
     assert done.returncode == 0, done.stderr
-    assert [path.name for path in tmp_path.glob("out/*.safetensors")] == ["model.safetensors"]
+    assert {path.stem for path in tmp_path.glob("out/*.safetensors")} == {"model", "not-downloaded"}
     numpy.testing.assert_equal(written, dict(zip(BODY, values)))
 
 
@@ -211,7 +213,8 @@ OTHER_MODELS = {
 def test_another_model_is_refused(base, export, kind):
     base(OTHER_MODELS[kind])
     _, done, written = export(BODY)
-    assert done.returncode == USAGE and "same model" in done.stderr and written is None
+    assert done.returncode == USAGE and written is None
+    assert ("no place" if kind == "other-names" else "same model") in done.stderr
 
 
 def test_a_tensor_that_a_rule_drops_is_not_taken_from_the_base(base, export):
@@ -291,3 +294,43 @@ def test_the_directory_may_be_deleted_meanwhile(base, emactl, daemon, client, na
     (file,) = tmp_path.glob("out/*/model.safetensors")
     numpy.testing.assert_equal(safetensors.load_file(file), {**before, **last})
     assert [(file.parent / small).read_text() for small in ("config.json", "code/model.py")] == ["{}", "pass"]
+
+
+def files_in(directory):
+    paths = (path for top, _, names in os.walk(directory, followlinks=True) for path in map(Path(top).joinpath, names))
+    return {str(path.relative_to(directory)): path.read_bytes() for path in paths}
+
+
+@pytest.mark.parametrize("has_index", [False, True])
+def test_every_file_of_a_base_is_copied_or_named(base, export, tmp_path, has_index):
+    before, top = base(BODY), tmp_path / "base"
+    if has_index:
+        index = {"weight_map": dict.fromkeys(BODY, "model.safetensors")}
+        (top / "model.safetensors.index.json").write_text(json.dumps(index))
+    other = values_of(["norm.weight", "codec.0.weight", "codec.1.weight"], 2)
+    frozen = {
+        "codec.pth": other, "speech/model.safetensors": other, "speech/deep/er/pytorch_model.bin": other,
+        "speech/model.onnx": {}, "voices.npz": {}, "../elsewhere/vocoder.pt": other,
+    }  # fmt: skip
+    frozen |= {"autoencoder.safetensors": values_of(["encoder.kernel"], 3)} if has_index else {}
+    repeated = {
+        "pytorch_model.bin": before, "model.fp16.safetensors": before, "weights.pt": before, "tf_model.h5": {},
+        "original/consolidated.00.pth": other, "onnx/model.onnx": {}, "final/model.safetensors": before,
+    }  # fmt: skip
+    training = {key: {} for key in ["optimizer.pt", "rng_state_0.pth", "scheduler.pt", "global_step3/a.pt", ".cache/a"]}
+    for path, values in (frozen | repeated | training).items():
+        (top / path).parent.mkdir(parents=True, exist_ok=True)
+        (top / path).write_bytes(safetensors.save(values) if path.endswith("safetensors") else pickle.dumps(values))
+    (top / "linked").symlink_to("../elsewhere")
+    held = files_in(top)
+    (top / "code/circle").symlink_to("..")
+    _, done, _ = export(BODY)
+    assert done.returncode == 0, done.stderr
+    written = files_in(tmp_path / "out")
+    assert written.keys() == held.keys() - repeated.keys() - training.keys()
+    assert {path for path in written if written[path] != held[path]} <= {
+        "model.safetensors",
+        "model.safetensors.index.json",
+    }
+    named = done.stderr.rpartition(": ")[2].strip().split(", ")
+    assert set(named) == {"code/circle", *(path.partition("/")[0] for path in repeated)}

@@ -244,8 +244,20 @@ def test_files_beside_the_model_may_have_the_same_tensor_names(run, tmp_path):
     for file in sizes:
         merged, *given = (safetensors.load_file(one / file)["action.mean"] for one in (tmp_path / "merged", *folders))
         numpy.testing.assert_allclose(merged, numpy.mean(given, 0), atol=1e-6)
-    safetensors.save_file(values_of(0), folders[0] / "copy.safetensors")
-    assert "is in two files" in run("merge", *folders, "--dry-run").stderr
+    safetensors.save_file(values_of(0), folders[0] / "ema.safetensors")
+    assert run("merge", *folders, "--dry-run").returncode != 0
+
+
+def test_an_ema_beside_a_single_model_file_gets_its_own_mean(run, tmp_path):
+    folders = [save(tmp_path / f"step-{step}", values_of(step)) for step in range(2)]
+    for seed, folder in enumerate(folders, 5):
+        safetensors.save_file(values_of(seed), folder / "ema.safetensors")
+    assert run("merge", *folders, "-o", tmp_path / "merged").returncode == 0
+    for file in ("model.safetensors", "ema.safetensors"):
+        merged, *given = (safetensors.load_file(one / file) for one in (tmp_path / "merged", *folders))
+        numpy.testing.assert_allclose(
+            merged["layers.0.weight"], numpy.mean([one["layers.0.weight"] for one in given], 0), atol=1e-6
+        )
 
 
 @pytest.mark.parametrize("shards", [1, 2])

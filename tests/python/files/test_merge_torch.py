@@ -398,9 +398,8 @@ def test_files_of_other_kinds_are_refused_with_their_cause():
             packed.writestr(name, source.read(name))
     with open("plain.pkl", "wb") as file:
         pickle.dump({"witness": Witness()}, file)
-    emad.merge([good], "one.safetensors")
     causes = {"packed.pt": "compressed", "plain.pkl": "not written by torch.save"}
-    for file, cause in {**causes, "one.safetensors": "not written by torch.save"}.items():
+    for file, cause in causes.items():
         assert_refused([good, file], emad.CorruptError, cause)
     assert_refused([good, "missing.pt"], emad.SystemCallError, "missing.pt")
     assert_refused(save([{"step": 1}]), emad.ManifestError, "no weights")
@@ -501,7 +500,7 @@ def test_emactl_notes_a_missing_order_and_exits_by_the_cause(run):
     before = set(os.listdir())
     for status, arguments in {
         USAGE: ["--shape", "round", "-o", "merged.pt"],
-        DATA: ["best.pt.safetensors", "-o", "merged.pt"],
+        DATA: [__file__, "-o", "merged.pt"],
         NO_INPUT: ["missing.pt", "-o", "merged.pt"],
         CANNOT_CREATE: ["-o", "missing/merged.pt"],
     }.items():
@@ -517,7 +516,7 @@ def test_an_interrupt_leaves_no_file(emactl, tmp_path, number):
     endless = {"weight": torch.ones(1).expand(1 << 40)}
     files = save([endless] * 2)
     with subprocess.Popen([emactl, "merge", *files, "-o", "merged.pt"], start_new_session=True) as process:
-        while not list(tmp_path.glob("merged*")):
+        while not list(tmp_path.glob(".emad-*")):
             with pytest.raises(subprocess.TimeoutExpired):
                 process.wait(0.02)
         os.killpg(process.pid, number)

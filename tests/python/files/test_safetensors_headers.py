@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 import json
 import subprocess
 from collections.abc import Callable
@@ -202,3 +203,9 @@ def test_every_header_is_read_as_by_the_formats_own_library(emactl: str, tmp_pat
             kept = {key: value for key, value in merged[1].items() if not key.startswith("emad.")}
             assert (merged[0], kept) == (tensors, metadata), path.read_bytes()
     assert FILE_COUNT / 4 < read_count < FILE_COUNT
+
+
+@pytest.mark.parametrize("size", [10, 600_000])
+def test_a_gzip_file_without_a_time_stamp_is_called_compressed(run, tmp_path, size):
+    (tmp_path / "a.safetensors").write_bytes(gzip.compress(bytes(size), compresslevel=0, mtime=0))
+    assert "gunzip" in run("import", "gzip", tmp_path / "a.safetensors").stderr

@@ -6,6 +6,7 @@
 #include <check.h>
 #include <errno.h>
 #include <fcntl.h>
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <unistd.h>
@@ -18,7 +19,7 @@ struct path {
 
 static struct file_rotation rotation_of(uint64_t keep)
 {
-	return (struct file_rotation){.directory = directory, .keep = keep, .written = json_object(), .loaded = json_object()};
+	return (struct file_rotation){.directory = directory, .ending = ".safetensors", .keep = keep, .written = json_object(), .loaded = json_object()};
 }
 
 /* Writes a version, and removes older ones. */
@@ -26,7 +27,7 @@ static struct path version_add(struct file_rotation *rotation, const char *profi
 {
 	struct path path;
 
-	file_rotation_temporary(rotation, path.text);
+	snprintf(path.text, PATH_MAX, "%s/unfinished", directory);
 	ck_assert_int_eq(close(creat(path.text, 0600)), 0);
 	ck_assert_int_eq(file_rotation_add(rotation, "run42/net", profile, step, path.text, NULL), 0);
 	ck_assert_int_eq(file_rotation_trim(rotation, profile, path.text, NULL), 0);
@@ -72,7 +73,7 @@ START_TEST(a_directory_that_is_gone_is_an_error)
 	struct file_rotation rotation = {.directory = "/nonexistent"};
 	struct path path;
 
-	file_rotation_temporary(&rotation, path.text);
+	snprintf(path.text, PATH_MAX, "%s/unfinished", directory);
 	ck_assert_int_eq(file_rotation_add(&rotation, "net", "ema", 1, path.text, NULL), -ENOENT);
 }
 END_TEST

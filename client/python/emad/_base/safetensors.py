@@ -29,7 +29,10 @@ Its value gives their number and the name of the first one, such as {"count": 3,
 IMPORTED = "emad.imported"
 """The key of the EMA attribute that marks an import: {"step": 100, "counted": true}. See PROTOCOL.md."""
 
-OWN_ATTRIBUTES = frozenset((TIED, SAVED_AS, LACKS, NAMES, IMPORTED))
+LORA = "emad.lora"
+"""The key of the EMA attribute that has the scale of each PEFT adapter: {"default": {"lora_alpha": 16, "r": 8}}."""
+
+OWN_ATTRIBUTES = frozenset((TIED, SAVED_AS, LACKS, NAMES, IMPORTED, LORA))
 
 
 def header_size(first: Any) -> int:

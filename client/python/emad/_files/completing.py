@@ -42,8 +42,8 @@ def completed_file(path: str | os.PathLike[str], found: Places, tied_once: bool)
         yield path
         return
     target = Path(path)
-    is_torch, exported = is_torch_name(target), staged_for(target)
-    try:
+    is_torch = is_torch_name(target)
+    with staged_for(target) as exported:
         yield exported
         tensors, metadata = map_safetensors(exported)
         state = as_model_saves(found.module, _values_of(found, tensors))
@@ -58,8 +58,6 @@ def completed_file(path: str | os.PathLike[str], found: Places, tied_once: bool)
         else:
             with replacing(target) as file:
                 _write(file, _without_ties(state) if tied_once else state, metadata, target)
-    finally:
-        exported.unlink(missing_ok=True)
 
 
 def _values_of(found: Places, tensors: Mapping[str, torch.Tensor]) -> OrderedDict[str, Any]:

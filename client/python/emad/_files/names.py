@@ -87,6 +87,11 @@ def lack_points(tensors: Mapping[str, torch.Tensor]) -> bool:
     return bool(tensors) and not any("." in name for name in tensors)
 
 
+def have_lost_points(names: Iterable[str]) -> bool:
+    """Returns whether a name runs a layer's name and its parameter's together, as "conv1weight" does."""
+    return any(re.search(r"[^._/]weight$", name) for name in names)
+
+
 def without_mark(prefix: str) -> str:
     """Returns the weights' key prefix for an EMA's prefix, such as "conv1." for "conv1_ema." or "conv1.ema."."""
     outer, point, name = prefix[:-1].rpartition(".")

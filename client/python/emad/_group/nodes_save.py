@@ -19,7 +19,7 @@ from .._base.safetensors import TIED, header_bytes
 from .._client import Exported
 from .._device.pieces import split
 from .._errors import ArgumentError, Error, LimitError, error_from
-from .._files.torch_files import create_like, is_torch_name, replace_durably, written_as_called
+from .._files.torch_files import create_like, is_torch_name, replace_durably, temporary_for, written_as_called
 from .._models.tied import as_attribute
 from .._ranks.node_boxes import (
     MARK,
@@ -255,13 +255,14 @@ class _File:
 
     def __init__(self, path: str | os.PathLike[str], metadata: dict[str, str], tensors: list[_Tensor]):
         self._path = os.fspath(path)
-        self._temporary = f"{self._path}.{os.getpid()}.tmp"
+        self._cleanup = contextlib.ExitStack()
         header, size = header_bytes(((one.name, one.dtype, one.shape, one.bytes) for one in tensors), metadata)
         self.byte_count = len(header) + size
         self._failure: OSError | ArgumentError | None = None
         try:
             is_torch_name(Path(self._path))  # This raises for a format that emad does not write.
-            self._file = create_like(self._temporary, Path(self._path))  # closed by finish() or drop()
+            self._temporary = self._cleanup.enter_context(temporary_for(Path(self._path)))
+            self._file = self._cleanup.enter_context(create_like(self._temporary, Path(self._path)))
             self._file.write(header)
         except (OSError, ArgumentError) as error:
             self._failure = error
@@ -281,12 +282,11 @@ class _File:
             with written_as_called(self._path) as path:
                 replace_durably(self._temporary, path)
         except (OSError, ArgumentError) as error:
-            self.drop()
             return error
+        finally:
+            self.drop()
         return None
 
     def drop(self) -> None:
-        with contextlib.suppress(OSError, AttributeError):
-            self._file.close()
         with contextlib.suppress(OSError):
-            os.unlink(self._temporary)
+            self._cleanup.close()

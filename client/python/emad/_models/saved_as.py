@@ -19,6 +19,7 @@ from typing import Any
 import torch
 
 from .._warn import ModelWarning, warn
+from .members import layers_in
 from .modules import canonical_name
 
 Recipe = Any
@@ -330,3 +331,16 @@ def _with_references(name: str, numbers: Sequence[str]) -> str:
             start = numbers.index(part, start) + 1
             parts[index] = f"#{start - 1}"
     return ".".join(parts)
+
+
+def lora_scales(module: torch.nn.Module | None) -> dict[str, dict[str, Any]]:
+    """Returns the value of ``emad.lora``, by which a merge tells whether the adapters of two runs can be averaged."""
+    configs = (vars(one).get("peft_config") for one in layers_in(module)) if module is not None else ()
+    keys = ("lora_alpha", "r", "use_rslora", "alpha_pattern")
+    return {
+        name: {key: value for key in keys if isinstance(value := getattr(config, key, None), (int, float, dict))}
+        for found in configs
+        if isinstance(found, dict)
+        for name, config in found.items()
+        if hasattr(config, "lora_alpha")
+    }

@@ -174,12 +174,19 @@ static int look(struct emad_backlog *backlog)
 {
 	struct emad_follow *follow = backlog->follow;
 	const struct survey *survey = &backlog->survey;
+	const bool has_named_abandoned = json_array_size(survey->abandoned) > 0;
 	struct reason reason = {""};
 	int code = survey_take(&backlog->surveyor, backlog->next_step, &backlog->survey, &reason);
 
 	if (code)
 		return error_report(code, &reason);
 	follow->has_trainer = survey->has_trainer;
+	for (size_t i = 0; !has_named_abandoned && i < json_array_size(survey->abandoned); i++) {
+		const uint64_t step = (uint64_t)json_integer_value(json_array_get(survey->abandoned, i));
+
+		if (step >= backlog->next_step)
+			missed_add(backlog, step);
+	}
 	if (survey->first_step < backlog->next_step) {
 		follow->news = survey->first_step > 0 ? EMAD_FOLLOW_ROLLED_BACK : EMAD_FOLLOW_RESTARTED;
 		follow->news_step = survey->first_step > 0 ? survey->first_step - 1 : survey->step;
@@ -232,6 +239,11 @@ static int newest_await(struct emad_backlog *backlog, const char *profile, int t
 		follow->due.step = due_from(backlog, backlog->next_step > 0 ? backlog->next_step : 1);
 	code = emad_follow_next(follow, backlog->surveyor.client, backlog->surveyor.model, profile, timeout_ms,
 				ret_view);
+	/* The next survey reports that too, and knows from where on the steps are due again. */
+	if (follow->news == EMAD_FOLLOW_ROLLED_BACK || follow->news == EMAD_FOLLOW_RESTARTED) {
+		follow->news = EMAD_FOLLOW_NOTHING;
+		return LOOK_AGAIN;
+	}
 	if (code) {
 		const bool has_become_last = !is_last && follow->end == EMAD_END_CERTAIN && follow->due.step == step;
 
@@ -377,8 +389,7 @@ const char *emad_backlog_missed(struct emad_backlog *backlog)
 		at += snprintf(at, (size_t)(end - at), ", and so on up to %" PRIu64, backlog->missed.last);
 	(void)snprintf(
 		at, (size_t)(end - at),
-		": no such version is on disk. Versions wait only while the evaluator and the daemon run, and while "
-		"the disk has room");
+		": no such version is on disk. Versions wait only while the evaluator and the daemon run, the disk has room, and training does not go back");
 	backlog->missed.count = backlog->missed.last = 0;
 	return backlog->missed.text;
 }
@@ -388,7 +399,7 @@ void emad_backlog_close(struct emad_backlog *backlog)
 	if (!backlog)
 		return;
 	surveyor_finish(&backlog->surveyor);
-	json_decref(backlog->survey.waiting);
+	survey_finish(&backlog->survey);
 	json_decref(backlog->wanted);
 	json_decref(backlog->scores);
 	free(backlog);

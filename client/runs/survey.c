@@ -104,6 +104,7 @@ static void answer_join(struct survey *survey, json_t *answer, bool is_first)
 
 	if (is_first) {
 		survey->waiting = json_incref(rows);
+		survey->abandoned = json_incref(json_object_get(answer, "abandoned"));
 		(void)snprintf(survey->profile, sizeof(survey->profile), "%s", member_string(answer, "profile"));
 	}
 	for (size_t i = json_array_size(survey->waiting); !is_first && i-- > 0;)
@@ -114,6 +115,12 @@ static void answer_join(struct survey *survey, json_t *answer, bool is_first)
 	survey->first_step = first_step < survey->first_step ? first_step : survey->first_step;
 	survey->is_busy |= member_is_true(answer, "busy");
 	survey->has_trainer |= member_is_true(answer, "trainer");
+}
+
+void survey_finish(struct survey *survey)
+{
+	json_decref(survey->waiting);
+	json_decref(survey->abandoned);
 }
 
 int survey_take(struct surveyor *surveyor, uint64_t first_step, struct survey *survey, struct reason *reason)
@@ -139,7 +146,7 @@ int survey_take(struct surveyor *surveyor, uint64_t first_step, struct survey *s
 			code = -ENOMEM;
 		json_decref(answer);
 	}
-	json_decref(code ? joined.waiting : survey->waiting);
+	survey_finish(code ? &joined : survey);
 	json_decref(code ? answers : surveyor->answers);
 	if (!code) {
 		surveyor->answers = answers;

@@ -15,6 +15,7 @@
 
 struct survey {
 	json_t *waiting;     /* owned; ascending rows: a step, and the latest before it that may have had a version */
+	json_t *abandoned;   /* owned; the due steps from which training has gone back before their turn */
 	uint64_t step;       /* the newest one that all daemons have; NO_STEP: there is no run */
 	uint64_t first_step; /* as asked, or lower if training has gone back since the previous survey */
 	bool is_busy;        /* a version is being written, or the run is being loaded */
@@ -44,6 +45,8 @@ int surveyor_start(struct surveyor *surveyor);
 /* Tells the daemons that the evaluator is done with the steps before first_step. *survey must be zeroed or an earlier
  * one. */
 int survey_take(struct surveyor *surveyor, uint64_t first_step, struct survey *survey, struct reason *reason);
+
+void survey_finish(struct survey *survey);
 
 /* Ends the backlog at the daemons. */
 void surveyor_finish(struct surveyor *surveyor);

@@ -96,6 +96,18 @@ static json_t *waiting_rows(bool *whole, const struct call *call, const struct b
 	return rows;
 }
 
+/* The due steps that the run has left behind by going back. They are listed until it comes to the first of them again.
+ */
+static json_t *abandoned_steps(bool *whole, const struct backlog *backlog, uint64_t newest_step)
+{
+	json_t *steps = json_array();
+
+	for (uint64_t i = 0; i < backlog->due_count; i++)
+		if (backlog->due[i].step > newest_step)
+			report_append(whole, steps, report_number(backlog->due[i].step));
+	return steps;
+}
+
 static char *backlog_report(const struct call *call, struct backlog *backlog)
 {
 	const struct model *model = service_find(call->service, backlog->model, strlen(backlog->model));
@@ -121,6 +133,8 @@ static char *backlog_report(const struct call *call, struct backlog *backlog)
 		report_put(&whole, root, "lineage", report_lineage(lineage));
 		report_put(&whole, root, "profile",
 			   json_string(newest ? model->geometry->profiles[0].name : stored->profiles[0]));
+		report_put(&whole, root, "abandoned",
+			   abandoned_steps(&whole, backlog, newest ? newest->step : stored->step));
 		report_put(&whole, root, "waiting", waiting_rows(&whole, call, backlog));
 	}
 	return report_dump(root, whole);

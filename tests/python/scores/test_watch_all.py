@@ -292,6 +292,18 @@ def test_after_a_rollback_the_new_versions_are_scored(emactl, run, daemon, clien
     assert curve(client, name) == own([10, 20]) + again
 
 
+def test_waiting_versions_that_a_rollback_abandons_are_named(emactl, run, daemon, client, name, tmp_path):
+    with client.trainer(name, weights(0), profiles=RAW) as trainer:
+        push(trainer, range(1, 11))
+        watch = Watch(emactl, daemon.url, name, tmp_path)
+        push(trainer, range(11, 26))
+        assert run("checkpoint", name, "--keep").returncode == 0
+        push(trainer, range(26, 61))
+    with client.trainer(name, weights(0), profiles=RAW, rewind="back", start_step=26) as trainer:
+        push(trainer, [26], offset=1000)
+    assert watch.finish() == ([(10, 10), (20, 20), (26, 1026)], [30, 40, 50, 60])
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("limit", ["the disk", "the owner's"])
 def test_without_room_training_goes_on_and_the_missed_steps_are_named(emactl, tmp_path, limit):

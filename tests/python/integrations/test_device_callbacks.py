@@ -35,6 +35,7 @@ from gathers import NoWholeTensors
 from lightning import pytorch as pl
 from lightning.pytorch import strategies
 from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.plugins.environments import LightningEnvironment
 from ranks import run_ranks
 from resume_cases import Case, pairwise
 from simulated_lightning import Simulated, SimulatedDDP
@@ -117,6 +118,9 @@ def with_lightning(case: Case, folder: Path, dtype: torch.dtype, resumed: Path |
         "accelerator": "cuda" if DEVICE == "cuda" else Simulated(),
         "devices": 1 if case.topology == "single" else 2,
     }
+    if case.topology == "single":
+        # Otherwise Lightning starts MPI if mpi4py is installed, and MPI ends the process if that fails.
+        settings["plugins"] = [LightningEnvironment()]
     if dtype is torch.bfloat16 and case.topology == "zero3":
         settings["precision"] = "bf16-true"
     saver = ModelCheckpoint(folder, "{step}", save_top_k=-1, save_on_train_epoch_end=False)

@@ -345,11 +345,15 @@ def test_a_sharded_run_is_scored_as_a_whole(emactl, tmp_path):
         ]
         train(range(1, 11))
         watch = Watch(emactl, cluster.urls, NAME, tmp_path)
-        train(range(11, 94))
+        train(range(11, 46))
+        with cluster.clients[0].view(NAME, part=True) as view:
+            view.score(accuracy=1)  # Only this node keeps step 45, so it is no version of the run.
+        train(range(46, 94))
         for trainer in trainers:
             trainer.close()
         assert watch.finish() == (own([*range(10, 91, 10), 93]), [])
-        with emad.Client(cluster.urls) as client:
+        with emad.Client(cluster.urls) as client, warnings.catch_warnings():
+            warnings.simplefilter("error")
             seen = [(view.step, view.tensor("rows")[6, 0]) for view in client.watch(NAME, all=True, until_end=True)]
             assert seen == own(step for step, _ in seen) and {10, 90, 93} <= dict(seen).keys()
     finally:

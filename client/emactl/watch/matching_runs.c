@@ -39,8 +39,10 @@ static void run_close(struct matching_runs *runs, struct matching_run *run)
 
 void matching_runs_finish(struct matching_runs *runs)
 {
-	while (!TAILQ_EMPTY(&runs->open))
-		run_close(runs, TAILQ_FIRST(&runs->open));
+	for (struct matching_run *run = TAILQ_FIRST(&runs->open), *next; run; run = next) {
+		next = TAILQ_NEXT(run, link);
+		run_close(runs, run);
+	}
 	json_decref(runs->queued);
 	json_decref(runs->known);
 }

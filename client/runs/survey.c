@@ -39,6 +39,20 @@ static void link_drop(struct surveyor *surveyor)
 	surveyor->link = NULL;
 }
 
+/* The neighbour's job has ended, and another daemon serves the run from now on. The versions must go on waiting. */
+static void neighbour_leave(struct surveyor *surveyor)
+{
+	struct request request = request_of(surveyor, surveyor->client, false);
+	const struct client_message message = {.request = &request, .link = surveyor->link};
+	struct client_answer answer;
+
+	request_set(&request, wait, true);
+	if (client_exchange_on(surveyor->client, -1, &message, client_deadline(END_TIMEOUT_MS), &answer,
+			       &(struct reason){""}) == 0)
+		client_answer_finish(&answer);
+	link_drop(surveyor);
+}
+
 /* A backlog ends with its connection, so the link to a neighbour stays open for as long as that daemon has the run. */
 static int exchange(struct surveyor *surveyor, struct emad_client *node, const struct request *request,
 		    struct client_answer *ret_answer, struct reason *reason)
@@ -49,8 +63,8 @@ static int exchange(struct surveyor *surveyor, struct emad_client *node, const s
 	const bool is_routed = node == surveyor->client && route_find(node, request, &neighbour) == ROUTE_NEIGHBOUR;
 	int code = 0;
 
-	if (!is_routed || neighbour.pid != surveyor->link_pid)
-		link_drop(surveyor);
+	if (surveyor->link && (!is_routed || neighbour.pid != surveyor->link_pid))
+		neighbour_leave(surveyor);
 	if (!is_routed)
 		return client_ask(node, request, deadline_ms, ret_answer, reason);
 	surveyor->link_pid = neighbour.pid;

@@ -241,6 +241,11 @@ def the_examples_with_tests_of_their_own_run(host):
     alice_passes(host, "python", *PLAIN_TESTS)
 
 
+def a_slow_evaluator_gets_every_version(host):
+    tests = "a_slow_evaluator_gets_each_version_and_the_training_does_not_wait", "a_pattern_follows_several_trainings"
+    alice_passes(host, "python", *(f"scores/test_watch_all.py::test_{test}" for test in tests))
+
+
 def the_examples_for_frameworks_run(host):
     alice_passes(host, "frameworks", *FRAMEWORK_TESTS)
 
@@ -406,6 +411,7 @@ TESTS = (
     the_distributed_examples_run,
     a_local_and_a_remote_node_share_the_service,
     the_examples_with_tests_of_their_own_run,
+    a_slow_evaluator_gets_every_version,
     the_examples_for_frameworks_run,
     the_examples_for_torchtitan_and_megatron_run,
     the_fine_tuning_guide_runs,

@@ -173,7 +173,9 @@ int backlog_handle(struct call *call)
 	if (backlog && strcmp(backlog->model, name) != 0)
 		return reason_set(&call->reason, STATUS_EARGUMENT, "invalid request: this backlog is of another model");
 	if (!request->keep) {
-		if (backlog)
+		if (backlog && request->wait)
+			backlog_destroy(backlog);
+		else if (backlog)
 			backlog_end(call->service, backlog);
 		call_reply(call, &(struct reply){0}, NULL);
 		return 0;

@@ -59,7 +59,7 @@ uint64_t backlog_first_step(const struct service *service, const struct model *m
 	return first;
 }
 
-static void backlog_destroy(struct backlog *backlog)
+void backlog_destroy(struct backlog *backlog)
 {
 	LIST_REMOVE(backlog, link);
 	free(backlog->due);

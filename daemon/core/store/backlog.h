@@ -27,5 +27,8 @@ uint64_t backlog_first_step(const struct service *service, const struct model *m
 /* Lets the backlog's versions go by the usual rules, and frees it. */
 void backlog_end(struct service *service, struct backlog *backlog);
 
+/* Frees a backlog, and leaves its versions as they are. */
+void backlog_destroy(struct backlog *backlog);
+
 void backlog_peer_gone(struct service *service, uint64_t peer);
 void backlog_finish(struct service *service);

@@ -4,7 +4,6 @@ import emad.torch
 import pytest
 import torch
 import zoo
-from emad._models import live
 from test_zoo import WITH_MODULES
 from torch import nn
 
@@ -63,18 +62,3 @@ def test_a_strict_export_has_the_latest_ema(client, name, case):
         "itself" if case.name == "AveragedModel" else "held",
         lambda module: torch.export.export(module, (X,), strict=True).module()(X),
     )
-
-
-def test_a_pytorch_that_reads_modules_otherwise_gets_no_stale_ema(client, name, monkeypatch, request, caplog):
-    assert live.is_supported()
-    request.addfinalizer(live.is_supported.cache_clear)
-    live.is_supported.cache_clear()
-    for method in ("__getitem__", "get", "items", "values"):
-        monkeypatch.delattr(live.Table, method)
-    model = nn.Linear(1, 1)
-    with emad.torch.ModelEMA(model, schedule="constant:decay=0", name=name, client=client) as ema:
-        held = ema.ema
-        assert torch.__version__ in caplog.text
-        nn.init.constant_(model.bias, 7)
-        ema.update(model)
-        assert held.bias.item() == 7

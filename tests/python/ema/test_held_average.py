@@ -236,8 +236,7 @@ def test_a_training_with_a_teacher_goes_on_without_the_daemon(own_daemon: Any, n
                 getattr(ema, kind.update)(model)
                 held(torch.randn(1, 3))
         assert [one for one in told if "training continues" in str(one.message)] == told and len(told) == 1
-        with pytest.warns(emad.DaemonWarning, match="gets the EMA of step 1"):
-            assert kind.take(ema) is held
+        assert kind.take(ema) is held
 
 
 @pytest.mark.long

@@ -45,8 +45,8 @@ class Pair:
         torch.testing.assert_close(self.ours.state_dict(), self.theirs.state_dict())
 
     @property
-    def is_refreshed(self) -> bool:
-        return bool(self.ours._engine.shadow.is_current)
+    def has_memory(self) -> bool:
+        return bool(self.ours._engine.shadow.mirror.has_memory)
 
 
 @pytest.fixture
@@ -81,33 +81,32 @@ def in_child(function: Callable[[], torch.Tensor]) -> torch.Tensor:
     return values
 
 
-# What a script keeps, how it uses that later, and whether each update has to refresh the module for it.
-KEPT: dict[str, tuple[Callable[[Any], Any], Callable[[Any], Any], bool]] = {
-    "parameter": (lambda module: module[0].weight, lambda kept: kept + 0, False),
-    "in a list": (lambda module: module[0].bias, lambda kept: torch.cat([X[0], kept]), False),
-    "state_dict": (lambda module: module.state_dict(), copy.deepcopy, False),
-    "saved state_dict": (lambda module: module.state_dict(), through_a_file, False),
-    "saved parameter": (lambda module: module[0].bias, through_a_file, False),
-    "other thread": (lambda module: module, lambda kept: in_thread(lambda: kept(X)), False),
-    "parameter in other thread": (lambda module: module[0].bias, lambda kept: in_thread(kept.clone), False),
-    "forked child": (lambda module: module[0], lambda kept: in_child(lambda: kept.bias), False),
-    "data": (lambda module: module[0].weight.data, torch.clone, True),
-    "view": (lambda module: module[0].weight.detach()[3], torch.clone, True),
-    "array": (lambda module: module[0].bias.detach().numpy(), torch.tensor, True),
-    "state_dict of a layer": (lambda module: module[0].state_dict(), copy.deepcopy, True),
-    "shared memory": (lambda module: module.share_memory()[0].bias, torch.clone, True),
+# What a script keeps, and how it uses that later.
+KEPT: dict[str, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
+    "parameter": (lambda module: module[0].weight, lambda kept: kept + 0),
+    "in a list": (lambda module: module[0].bias, lambda kept: torch.cat([X[0], kept])),
+    "state_dict": (lambda module: module.state_dict(), copy.deepcopy),
+    "saved state_dict": (lambda module: module.state_dict(), through_a_file),
+    "saved parameter": (lambda module: module[0].bias, through_a_file),
+    "other thread": (lambda module: module, lambda kept: in_thread(lambda: kept(X))),
+    "parameter in other thread": (lambda module: module[0].bias, lambda kept: in_thread(kept.clone)),
+    "forked child": (lambda module: module[0], lambda kept: in_child(lambda: kept.bias)),
+    "data": (lambda module: module[0].weight.data, torch.clone),
+    "view": (lambda module: module[0].weight.detach()[3], torch.clone),
+    "array": (lambda module: module[0].bias.detach().numpy(), torch.tensor),
+    "state_dict of a layer": (lambda module: module[0].state_dict(), copy.deepcopy),
+    "shared memory": (lambda module: module.share_memory()[0].bias, torch.clone),
 }
-KEPT["torch.func"] = lambda module: module, lambda kept: torch.func.grad(lambda x: kept(x).sum())(X), False
-KEPT["trace"] = lambda module: torchscript.trace(module, X), lambda kept: kept(X), True
+KEPT["torch.func"] = lambda module: module, lambda kept: torch.func.grad(lambda x: kept(x).sum())(X)
+KEPT["trace"] = lambda module: torchscript.trace(module, X), lambda kept: kept(X)
 
 
 @pytest.mark.parametrize("way", KEPT)
-def test_what_a_script_keeps_is_never_stale_and_only_an_alias_costs_a_copy_per_update(pair: Pair, way: str) -> None:
-    keep, use, is_eager = KEPT[way]
+def test_what_a_script_keeps_is_never_stale(pair: Pair, way: str) -> None:
+    keep, use = KEPT[way]
     kept = pair.both(keep)
     for _ in range(2):
         pair.train()
-        assert pair.is_refreshed == is_eager
         torch.testing.assert_close(*map(use, kept), atol=1e-4, rtol=1e-4)
 
 
@@ -124,7 +123,7 @@ def test_updates_are_cheap_again_once_the_alias_is_gone(pair: Pair) -> None:
     pair.train()
     del kept
     pair.train()
-    assert not pair.is_refreshed
+    assert not pair.has_memory
 
 
 def test_a_loaded_state_reaches_what_was_kept(pair: Pair) -> None:
@@ -135,10 +134,10 @@ def test_a_loaded_state_reaches_what_was_kept(pair: Pair) -> None:
     assert torch.equal(kept, state["module.0.weight"])
 
 
-def test_a_tensor_has_its_own_class_whenever_it_is_got_or_used(pair: Pair) -> None:
+def test_a_kept_tensor_is_a_plain_one(pair: Pair) -> None:
     kept, state = pair.ours.module[0].weight, pair.ours.state_dict()
     pair.train()
-    assert isinstance(kept, nn.Parameter)
+    assert type(kept) is nn.Parameter
     assert {type(one) for one in pair.ours.parameters()} == {type(kept)} == {nn.Parameter}
     pair.train()
     assert type(copy.deepcopy(kept)) is type(kept) is nn.Parameter

@@ -215,9 +215,17 @@ class Job:
         tensor = self._use.parameters(self._ema)[0]
         self._kept = (tensor, self._use.tensors(self._ema)[0], tensor.data)[number % 3]
 
+    def drop(self, _):
+        self._kept = None
+
+    def train_long(self, number):
+        """Trains through a comparison of a held module with the daemon."""
+        for _ in range(25):
+            self.train(2)
+
     def use_kept(self, number):
         if self._kept is not None and number % 2:
-            self._kept.detach()[0, 0] -= 0.5
+            (self._kept.data if number % 4 == 3 else self._kept.detach())[0, 0] -= 0.5
         return plain(self._kept)
 
     def clip(self, _):
@@ -261,7 +269,7 @@ class Job:
     def _start(self):
         torch.manual_seed(next(self._seeds))
         layers = torch.nn.Linear(4, 6), torch.nn.BatchNorm1d(6), torch.nn.Tanh(), torch.nn.Linear(6, 2)
-        self._model, self._kept = torch.nn.Sequential(*layers), None
+        self._model, self._kept = torch.nn.Sequential(*layers).to(self._script.place), None
         self._optimizer = torch.optim.SGD(self._model.parameters(), lr=0.1, momentum=0.9)
         # help(emad.torch) names this difference: without an optimizer, EMAModel takes the dtypes of its first step.
         self._has_dtypes = self._script.gives_optimizer or self._script.class_name != "EMAModel"
@@ -284,7 +292,7 @@ class Job:
             self._ema.fence()
 
     def _inputs(self, values):
-        return values.to(self._model[0].weight.dtype)
+        return values.to(self._model[0].weight)
 
     @contextlib.contextmanager
     def _for_original(self):
@@ -373,6 +381,7 @@ HELD_ACTIONS = {"train": 4, "save": 4, "restart": 4, "wrap": 3, "move": 3, "cast
 ACTIONS = {
     "train": 8, "save": 5, "read": 3, "restart": 3, "load": 2, "load_part": 2, "swap": 2, "count": 2, "cast": 1.5,
     "delete_model": 1, "edit": 1, "step": 0.5, "clip": 2, "edit_data": 2, "keep": 3, "use_kept": 4,
+    "drop": 2, "train_long": 0.3,
 }  # fmt: skip
 
 
@@ -383,6 +392,7 @@ class Script(NamedTuple):
     actions: list
     is_held: bool = False
     is_non_blocking: bool = False
+    place: str = "cpu"
 
 
 def script_of(class_name, seed, is_held=False):

@@ -1,4 +1,4 @@
-"""An update never silently brings back a layer that the script has taken off the averaged module."""
+"""Layers removed from the averaged module stay off, added ones stay, and fusing never enters the EMA."""
 
 import copy
 
@@ -55,6 +55,10 @@ class Pair:
         expected = getattr(self.whole, self.attribute)
         torch.testing.assert_close(dict(self.module.named_parameters()), dict(expected.named_parameters()))
 
+    def compare_body(self):
+        expected = getattr(self.whole, self.attribute)
+        torch.testing.assert_close(self.module.body.state_dict(), expected.body.state_dict(), rtol=0, atol=0)
+
 
 @pytest.fixture(params=MODULES)
 def pair(request, name, client):
@@ -64,56 +68,110 @@ def pair(request, name, client):
     made.whole.close()
 
 
-@pytest.mark.parametrize("updates", [0, 2])
+@pytest.mark.parametrize("updates", [0, 4])
+@pytest.mark.parametrize("is_held", [False, True])
 @pytest.mark.parametrize("removal", REMOVALS)
-def test_updates_are_refused_until_the_layer_is_put_back(pair, removal, updates):
+def test_a_removed_layer_stays_off_and_the_rest_follows(pair, removal, is_held, updates):
     pair.train(updates)
-    head = pair.module.head
+    head = pair.module.head if is_held else None
     REMOVALS[removal](pair.module)
-    for _ in range(2):
-        with pytest.raises(emad.ManifestError, match=r"the layer of 'head\.\d\.weight' was removed"):
-            pair.train(1)
-        assert getattr(pair.module, "head", None) is not head
-    pair.module.head = head
-    pair.train(2)
-    pair.compare()
-    assert pair.module.head is head
+    keys = list(pair.module.state_dict())
+    pair.train(4)
+    assert pair.ours._engine.shadow.mirror.has_memory == is_held
+    assert list(pair.module.state_dict()) == keys
+    pair.compare_body()
+    if removal == "renumbered":
+        assert torch.equal(pair.module.head[0].weight, getattr(pair.whole, pair.attribute).head[2].weight)
+    torch.testing.assert_close(pair.ours._engine.state().values, pair.whole._engine.state().values)
+    if is_held:
+        pair.module.head = head
+        pair.compare()
+        pair.train(2)
+        pair.compare()
 
 
-def test_a_kept_and_converted_module_is_noticed_too(pair):
+def test_a_kept_and_converted_module_follows_too(pair):
     module = pair.module
     pair.train(2)
     module.half()
-    head, module.head = module.head, nn.Identity()
+    module.head = nn.Identity()
     module.float()
-    with pytest.raises(emad.ManifestError, match="was removed"):
-        pair.train(1)
-    module.head = head.float()
-    pair.train(1)
-    pair.compare()
-
-
-def test_a_kept_module_that_is_behind_does_not_run_without_its_layer(pair):
-    module = pair.module
     pair.train(2)
-    head, module.head = module.head, nn.Identity()
-    with pytest.warns(emad.DaemonWarning), pytest.raises(emad.ManifestError, match="was removed"):
-        module(torch.ones(2, 2))
-    module.head = head
-    pair.compare()
-    pair.train(1)
-    pair.compare()
+    pair.compare_body()
 
 
-def test_a_load_does_not_bring_it_back_either(name, client):
-    pair = Pair("ModelEMA", name, client)
+@pytest.mark.parametrize("change", ["removed", "added"])
+@pytest.mark.parametrize("is_held", [False, True])
+def test_a_load_into_the_changed_module_is_never_dropped(pair, change, is_held):
+    kept = pair.module if is_held else None
+    pair.train(4)
+    setattr(pair.module, *(("head", nn.Identity()) if change == "removed" else ("probe", nn.Linear(2, 2))))
+    keys = list(pair.module.state_dict())
+    for module in (pair.module, getattr(pair.whole, pair.attribute)):
+        module.load_state_dict({"body.weight": torch.full((2, 2), 7.0)}, strict=False)
+    del module
+    pair.train(4)
+    pair.compare_body()
+    assert list(pair.module.state_dict()) == keys and kept in (None, pair.module)
+
+
+def test_the_class_loads_its_own_state_without_bringing_the_layer_back(pair):
     pair.train(2)
-    state = copy.deepcopy(pair.ours.state_dict())
-    pair.train(1)
     pair.module.head = nn.Identity()
-    pair.ours.load_state_dict(state)
-    with pytest.raises(emad.ManifestError, match="was removed"):
-        pair.module(torch.ones(2, 2))
+    states = [copy.deepcopy(one.state_dict()) for one in (pair.ours, pair.whole)]
+    pair.train(4)
+    for one, state in zip((pair.ours, pair.whole), states):
+        one.load_state_dict(state)
+    pair.train(4)
+    pair.compare_body()
+    assert isinstance(pair.module.head, nn.Identity)
+
+
+def fuse_in_place(module):
+    fused = fuse_linear_bn_eval(module.body.eval(), module.norm.eval())
+    module.body.weight.data.copy_(fused.weight + 1)
+    module.norm = nn.Identity()
+
+
+def fuse_in_place_and_load(module):
+    fuse_in_place(module)
+    module.load_state_dict(copy.deepcopy(module.state_dict()))
+
+
+def fuse_and_load(module):
+    fuse(module)
+    module.load_state_dict(copy.deepcopy(module.state_dict()))
+
+
+def merge_branches(module):
+    module.head = nn.Linear(2, 4)
+
+
+@pytest.mark.parametrize("is_held", [False, True])
+@pytest.mark.parametrize("change", [fuse_in_place, fuse_in_place_and_load, fuse_and_load, merge_branches])
+def test_what_cannot_be_told_from_fusing_is_refused_and_stays_out_of_the_ema(pair, change, is_held):
+    kept = pair.module if is_held else None
+    pair.train(4)
+    change(kept or pair.module)
+    shown = copy.deepcopy(pair.module.state_dict())
+    pair.model(torch.randn(4, 2))
+    with pytest.raises(emad.ManifestError, match="cannot tell that from fusing"):
+        pair.kind.update(pair.ours, pair.model)
+    torch.testing.assert_close(pair.module.state_dict(), shown)
+    torch.testing.assert_close(pair.ours._engine.state().values, pair.whole._engine.state().values)
+
+
+def test_the_ways_out_keep_a_teacher_following(pair):
+    teacher = pair.module
+    fuse(copy.deepcopy(teacher))
+    teacher.head = nn.Identity()
+    pair.train(2)
+    teacher.probe = nn.Linear(2, 2)
+    pair.train(2)
+    for module in (teacher, getattr(pair.whole, pair.attribute)):
+        module.load_state_dict({"body.bias": torch.zeros(2)}, strict=False)
+    pair.train(2)
+    torch.testing.assert_close(teacher.body.state_dict(), getattr(pair.whole, pair.attribute).body.state_dict())
 
 
 def test_a_layer_may_be_off_between_updates_or_in_a_copy(pair):
@@ -125,14 +183,6 @@ def test_a_layer_may_be_off_between_updates_or_in_a_copy(pair):
     del copy.deepcopy(pair.module).head
     pair.train(1)
     pair.compare()
-
-
-def test_an_ema_of_the_other_part_has_its_values(pair, client):
-    with pair.kind.make(pair.model.body, client=client) as part:
-        for _ in range(3):
-            pair.train(1)
-            pair.kind.update(part, pair.model.body)
-        torch.testing.assert_close(getattr(part, pair.attribute).state_dict(), pair.module.body.state_dict())
 
 
 def fuse(module):

@@ -2,29 +2,29 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from typing import Any
 
 import torch
 
 from .._ema.engine import Engine
-from .._models.live import Tensors
 
 
-class ShadowList:
-    """Builds the `shadow_params` list, and caches it until the EMA changes.
+class _Tensors(list[torch.Tensor]):
+    """A list whose item assignment copies into the existing tensor."""
 
-    Scripts often read `ema.shadow_params[i]` in a loop, which would otherwise rebuild the list for every parameter.
-    """
+    def __setitem__(self, index: Any, given: Any) -> None:
+        with torch.no_grad():
+            for tensor, value in zip(self[index], given) if isinstance(index, slice) else [(self[index], given)]:
+                tensor.copy_(value)
 
-    def __init__(self) -> None:
-        self._kept: tuple[tuple[int, int], list[torch.Tensor]] | None = None
+    def __reduce_ex__(self, _protocol: Any) -> Any:
+        return list, (list(self),)
 
-    def of(self, engine: Engine, names: Sequence[str]) -> list[torch.Tensor]:
-        is_same_version = self._kept is not None and self._kept[0] == (engine.updates, engine.generation)
-        is_valid = is_same_version and engine.averaged.is_current
-        if self._kept is None or not is_valid:
-            engine.averaged.refreshed()
-            tensors = engine.averaged.tensors()
-            listed = Tensors([tensors[name] for name in names], engine.averaged.wake)
-            self._kept = (engine.updates, engine.generation), listed
-        return self._kept[1]
+
+def shadow_list(engine: Engine, names: Callable[[], Sequence[str]]) -> list[torch.Tensor]:
+    """Scripts often read `ema.shadow_params[i]` in a loop, which must not rebuild the list for every parameter."""
+    averaged = engine.averaged
+    with engine.lock:
+        averaged.current(is_quick=engine.is_first_run or not engine.is_pending)
+        return averaged.cached("list", lambda: _Tensors(map(averaged.tensors().__getitem__, names())))

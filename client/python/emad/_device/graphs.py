@@ -6,12 +6,15 @@ background. A graph that is older than the EMA may contain a step too, so its re
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import weakref
+from collections.abc import Iterator
 
 import torch
 
 from .._push import fences
+from .accelerator import beside_recordings, copy_stream, using
 
 _watched: weakref.WeakSet[torch.cuda.CUDAGraph] = weakref.WeakSet()  # The hooks of all EMAs have seen these captured.
 
@@ -28,6 +31,18 @@ def refuse_capture(action: str) -> None:
             f"cannot {action} while a CUDA graph is being captured, because the EMA is in CPU memory: do that before "
             "the capture begins or after it ends"
         )
+
+
+@contextlib.contextmanager
+def outside_capture() -> Iterator[None]:
+    """During a capture, runs the with block on another stream. Its work is not recorded, and is done when it ends."""
+    if not is_capturing():
+        yield
+        return
+    device = torch.device("cuda", torch.cuda.current_device())
+    with beside_recordings(device), using(stream := copy_stream(device)):
+        yield
+        stream.synchronize()
 
 
 def watch_graphs() -> None:

@@ -3,8 +3,8 @@
 Its parts are listed from the top layer down. Each part uses only those below it.
 
     engine      connects the other parts; setup.py chooses which implementations to use
-    shadow      a copy of the model with the EMA's weights, which users may keep, read and write; the public classes
-                access it through shadow_access.py
+    shadow      the averaged module, which users may keep, read and write; the public classes access it through
+                shadow_access.py. While holding.py finds it held, stepper.py updates it, and comparison.py finds writes
     resume/     decides whether a stored run is resumed when the job starts or loads a state
     reader      waits for updates, and reads, saves and scores the EMA; shortfall.py says whether it has fallen behind
     pusher      counts updates and sends the weights to the daemon

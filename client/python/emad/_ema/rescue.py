@@ -1,6 +1,6 @@
 """Reads the EMA without its daemon, so that a daemon that is gone costs a job neither a validation nor its checkpoint.
 
-The newest EMA within reach is the daemon's last checkpoint, or what the averaged module got at its last refresh.
+The newest EMA within reach is the daemon's last checkpoint, or that of an averaged module that the script holds.
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
@@ -52,7 +52,6 @@ class Rescue:
         """`of_module` returns what the averaged module holds of the current run, if anything."""
         self._session, self._pusher, self._resumer, self._of_module = session, pusher, resumer, of_module
         self.is_wanted = False
-        self._failure: Error | None = None
         self._generation, self._directory, self._lineage = -1, "", ""
 
     def prepare(self) -> None:
@@ -75,8 +74,6 @@ class Rescue:
     def read(self, profile: str | None, consume: Consume, known: tuple[int, int] = (0, 0)) -> Version:
         """Like Resumer.read(). It raises only if no EMA is within reach."""
         try:
-            if self._failure is not None:
-                raise self._failure
             return self._resumer.read(profile, consume, known)
         except Error as error:
             version, views = self._newest() if self.covers(error) else (Version(), {})
@@ -87,15 +84,6 @@ class Rescue:
             with torch.no_grad():
                 consume(view)
         return version
-
-    @contextlib.contextmanager
-    def after(self, failure: Error | None) -> Iterator[None]:
-        """Keeps read() from waiting for the daemon again, if a read has just ended with `failure`."""
-        try:
-            self._failure = failure
-            yield
-        finally:
-            self._failure = None
 
     def state(self, error: Error) -> State:
         """Returns the newest state within reach. A profile that is not gets values that is_absent() recognizes."""

@@ -109,6 +109,8 @@ class State:
     """For a Megatron model, where this rank's tensors are in the whole model, encoded by _ranks/parallelism.py."""
     is_rescued: bool = False
     """Whether the daemon was gone, so that the values and the count may be older than the job's. See rescue.py."""
+    is_shared: bool = False
+    """Whether `values` has the tensors of the averaged module, and so follows later updates."""
 
 
 @dataclass(frozen=True)

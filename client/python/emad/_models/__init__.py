@@ -4,10 +4,13 @@ emad uses PyTorch's public API wherever it can. It also relies on the following 
 package unless another path is given.
 
     _parameters, _buffers, _modules    The dicts ("tables") of a module. Every update reads them, and attribute access
-                                       would be twenty times slower. live.py replaces them in the EMA module.
+                                       would be twenty times slower.
     _non_persistent_buffers_set        Names the buffers that are not saved. Calling state_dict() to find out would
                                        gather a sharded model.
-    _forward_pre_hooks                 A copy of the EMA module must not inherit the hook that refreshes the module.
+    _forward_pre_hooks,                Hold emad's hooks, which a copy of the module must not inherit (hooks.py).
+    _state_dict_pre_hooks
+    _use_count, _storage_Use_Count,    Show whether the script holds a tensor of the averaged module (holders.py).
+    _base
     _compiled_call_impl                Holds the result of torch.compile, which cannot be copied.
     _torchdynamo_orig_callable         Holds the function that torch.compile wrapped.
     _version                           Counts the in-place writes to a tensor.
@@ -17,7 +20,7 @@ package unless another path is given.
     _load_state_dict_pre_hooks,        Show whether a module customizes loading. saving.twin_of() passes these hooks on
     _load_state_dict_post_hooks        to its shallow copy of a sharded model.
     _spec.shard_order                  Gives the order in which mesh dimensions shard a DTensor (_ranks/boxes.py).
-    _foreach_copy_                     Copies many tensors at once (_device/).
+    _foreach_*                         Copy and average many tensors at once (_device/, _ema/stepper.py).
     _get_default_store                 Returns the process group's store before PyTorch 2.9 (_ranks/rendezvous.py).
     _handle                            Describes this rank's shard of a FullyShardedDataParallel (_ranks/held.py).
 """

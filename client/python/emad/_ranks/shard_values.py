@@ -48,7 +48,7 @@ class Overwritten:
     def put(self, held: Mapping[str, Held], state: Mapping[str, torch.Tensor]) -> None:
         parts = parts_of(state)
         self._swap.save(one.own().detach() for name, one in held.items() if _is_in(one, name, parts))
-        _fill(held, parts)
+        upload.fill(_all_pairs(held, parts))
 
     def put_alike(self, held: Mapping[str, Held], given: Mapping[str, Held]) -> None:
         """Swaps in the shards of another module, which must be sharded in the same way."""
@@ -111,7 +111,7 @@ def load(
         )
     with Modes(module).training():
         if held:
-            _fill(held, {name: parts_in(names[name]) for name in keys if name in names})
+            upload.fill(_all_pairs(held, {name: parts_in(names[name]) for name in keys if name in names}))
         else:
             found = ((place, parts_in(names[name])) for name, place in whole.items() if name in names)
             upload.fill(pair for place, parts in found for pair in _whole_pairs(place, parts))
@@ -148,17 +148,24 @@ def _why_dropped(name: str, held: Held, metadata: Mapping[str, str]) -> str:
 
 def fill_sharded(module: torch.nn.Module, state: Mapping[str, Any], placement: Placement | None = None) -> None:
     """Copies the tensors of `state` into this rank's shards of the module. Tensors that it lacks are left unchanged."""
-    _fill(held_of(Places(module), placement), parts_of(state))
+    upload.fill(sharded_pairs(module, state, placement))
+
+
+def sharded_pairs(
+    module: torch.nn.Module, state: Mapping[str, Any], placement: Placement | None
+) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
+    """Yields the slices of this rank's shards of the module, each with its values in `state`."""
+    return _all_pairs(held_of(Places(module), placement), parts_of(state))
 
 
 def _is_in(held: Held, name: str, parts: Mapping[str, Parts]) -> bool:
     return all(key in parts for key in held.keys(name))
 
 
-def _fill(held: Mapping[str, Held], parts: Mapping[str, Parts]) -> None:
+def _all_pairs(held: Mapping[str, Held], parts: Mapping[str, Parts]) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
     found = ((name, one) for name, one in held.items() if _is_in(one, name, parts))
     found = ((name, one) for name, one in found if one.boxes and not is_fixed(one.own()))
-    upload.fill(pair for name, one in found for pair in _pairs(one, name, one.own().detach(), parts))
+    return (pair for name, one in found for pair in _pairs(one, name, one.own().detach(), parts))
 
 
 def _pairs(held: Held, name: str, own: Any, parts: Mapping[str, Parts]) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:

@@ -232,8 +232,8 @@ def test_the_versions_that_the_guide_names_are_those_of_the_tests():
     assert f"modelexpress=={engine}" in setup
 
 
-def test_the_times_on_the_performance_page_are_measured_ones():
-    measured = set(re.findall(r"\d[\d.]*", (ROOT / "tests/bench/RESULTS.md").read_text()))
-    quoted = re.findall(r"([\d.]+) [mn]s\b", (ROOT / "client/docs/performance.md").read_text())
-    assert len(quoted) > 8
-    assert [time for time in quoted if time not in measured] == []
+def test_the_ratios_on_the_performance_page_are_measured_ones():
+    measured = set(re.findall(r"\| ([\d.]+) \(", (ROOT / "tests/bench/RESULTS.md").read_text()))
+    quoted = re.findall(r"\| (\d\.\d\d) \|$", (ROOT / "client/docs/performance.md").read_text(), re.M)
+    assert len(quoted) > 5
+    assert [ratio for ratio in quoted if ratio not in {f"{float(one):.2f}" for one in measured}] == []

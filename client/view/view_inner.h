@@ -21,6 +21,7 @@ struct emad_view {
 	uint8_t *map;   /* owned; the slot from its start to the image's end, or the copy */
 	uint64_t map_bytes;
 	uint64_t fence;         /* the slot's fence while the lease holds */
+	uint64_t lease_ms;      /* for how long it holds at least */
 	uint64_t region_offset; /* where the image begins in the slot */
 	uint64_t region_bytes;
 	struct emad_view_info facts; /* tensor_count is 0 until it is needed */

@@ -2,8 +2,8 @@
 
 The image of a profile is a whole safetensors file in shared memory. A view maps it a second time, privately and
 copy-on-write: tensors over it may be handed to code that insists on writable memory, and a write by mistake stays in
-this process. The mapping lives as long as the last array over it. What outlives its view keeps its values: before the daemon may
-reuse the memory, this process gets copies of its own of the pages that arrays still lie over.
+this process. The mapping lives as long as the last array over it. Its values never change: before the
+daemon may reuse the memory, because the view is closed or old, this process copies the pages that arrays lie over.
 
 Of a daemon over the network the library copies the image first, or what is wanted of it, in the dtype that is wanted:
 the memory is this process's own, and is never taken back.
@@ -23,11 +23,12 @@ import json
 import math
 import mmap
 import threading
+import time
 import weakref
 from collections import OrderedDict
 from collections.abc import Mapping
 from ctypes import CDLL, addressof, byref, c_char_p, c_ubyte, c_uint64, c_void_p
-from typing import Any, Callable, Collection, Dict, Iterator, List, NamedTuple, Optional, Tuple, TypeVar
+from typing import Any, Callable, Collection, Dict, Iterator, List, NamedTuple, Optional, Set, Tuple, TypeVar
 
 from . import _library, _scores
 from ._base.abi import EMAD_EREVOKED, CElements, CViewInfo, CViewOptions, CViewTensor
@@ -76,6 +77,8 @@ class _Held:
     def __init__(self, model: str) -> None:
         self.model = model
         self._parts: "Dict[int, weakref.ref[Any]]" = {}  # by their offsets in the image
+        self._kept: Set[int] = set()  # the offsets of the parts whose pages are this process's own
+        self.timer: Optional[threading.Timer] = None
         self.flats: Dict[str, Any] = {}
         """The whole image as a torch tensor, by dtype. See View._borrowed()."""
 
@@ -85,18 +88,28 @@ class _Held:
         part = known and known()
         if part is None:
             part = (c_ubyte * byte_count).from_buffer(self.image, offset)
-            self._parts[offset] = weakref.ref(part)
+            if offset not in self._kept:
+                self._parts[offset] = weakref.ref(part)
         return part
 
-    def keep(self) -> bool:
-        """Writes into each page that is still used, so that the kernel copies it for this process. Returns whether there are any."""
+    def is_kept(self, offset: int) -> bool:
+        return offset in self._kept
+
+    def keep(self, check: Callable[[], object], is_always_checked: bool = False) -> None:
+        """Writes into each page that is still used, so that the kernel copies it for this process.
+
+        check: raises if the daemon has taken the memory back meanwhile.
+        """
         self.flats.clear()
-        parts = [(offset, part) for offset, known in self._parts.copy().items() if (part := known()) is not None]
-        for offset, part in parts:
+        parts = {offset: part for offset, known in self._parts.copy().items() if (part := known()) is not None}
+        for offset, part in parts.items():
             memory = self.image[offset : offset + len(part)]
             for places in (slice(None, None, _PAGE_BYTES), slice(-1, None)):
                 memory[places] = memory[places]
-        return bool(parts)
+        self._parts.clear()
+        if parts or is_always_checked:
+            check()
+        self._kept.update(parts)
 
     def let_go(self) -> None:
         """Forgets which memory is used: the daemon has taken it back, and the values are wrong."""
@@ -107,9 +120,9 @@ class _Held:
 class View(Mapping):
     """A version of a profile: a read-only mapping of tensor names to NumPy arrays. Made by Client.view.
 
-    The daemon leaves the memory as it is until the view is closed, or reclaims it after the guaranteed time (lease-min=).
-    check() detects that: call it after the last read. Leaving a with block calls it once more unless you have done so
-    yourself. Arrays and tensors that are still used when the view is closed are copied then, and keep their values.
+    The values of its arrays and tensors never change. The daemon guarantees the memory for 30 s (lease-min=), and may
+    then reclaim it. So those that are in use are copied when half of that time is over, or when the view is closed.
+    Taking another one after the daemon has reclaimed the memory raises RevokedError.
 
     dtype: the safetensors name of the dtype that was asked for, or None. Tensors that are stored in another one
     are then converted on each access, into private copies, which are checked already; integers stay as they are.
@@ -136,6 +149,9 @@ class View(Mapping):
         self._finalizer = close_unless_program_ends(self, _close, self._library, handle, link_of(client).handle, self._held)
         self._handle: Optional[c_void_p] = handle
         self._checked = False
+        self._is_kept = False  # Whether all that was read so far is known to be right, and safe from the daemon.
+        lease_ms = self._library.emad_view_lease_ms(handle)
+        self._keep_at = time.monotonic() + lease_ms / 2000 if lease_ms >= 0 else math.inf
         self._entries: Optional[Dict[str, _Entry]] = None
         self._found: Dict[str, _Entry] = {}  # the tensors that were asked for by name, while _entries is None
         self._may_be_part = True  # False: the whole average is wanted, and not what one of several nodes has of it
@@ -161,14 +177,29 @@ class View(Mapping):
         self._image = self._held.image = memoryview(mapping)[before:]
 
     def check(self) -> None:
-        """Raises RevokedError when the daemon has reclaimed the memory: what was read must be discarded."""
+        """Raises RevokedError if the daemon has reclaimed the memory before the tensors in use were copied.
+
+        That can happen to a process that was stopped. What was read must then be discarded. Leaving a with block calls
+        it, unless you have done so yourself.
+        """
+        with self._lock:
+            self._open_handle()
+            if not self._is_kept:
+                self._check_lease()
+            self._checked = True
+
+    def _check_lease(self) -> None:
         with self._lock:
             try:
                 _library.check(self._library.emad_view_check(self._open_handle()))
             except RevokedError:
                 self._held.let_go()
                 raise
-            self._checked = True
+
+    def _keep(self) -> None:
+        with self._lock:
+            self._held.keep(self._check_lease, is_always_checked=True)
+            self._is_kept = True
 
     def close(self) -> None:
         """Lets the daemon reuse the memory. Arrays and tensors that are still used keep their values: they are copied."""
@@ -240,8 +271,11 @@ class View(Mapping):
         if (flat := self._held.flats.get(kind)) is None:
             import torch
 
-            dtype, image = self.tensor(name).dtype, self._held.part(0, self.image_bytes)
-            flat = self._held.flats[kind] = torch.frombuffer(image, dtype=dtype, count=self.image_bytes // width)
+            with self._lock:
+                if self._is_kept or (dtype := torch_dtype(kind)) is None:
+                    return self.tensor(name)
+                image = self._held.part(0, self.image_bytes)
+                flat = self._held.flats[kind] = torch.frombuffer(image, dtype=dtype, count=self.image_bytes // width)
         return self.tensor(name) if offset % width else flat.as_strided(shape, strides_of(shape), offset // width)
 
     def _values(self, name: str) -> "List[Tuple[NodeBox, Any]]":
@@ -404,7 +438,13 @@ class View(Mapping):
         byte_count = entry.count * DTYPES[entry.dtype][1]
         if self._is_copy:
             return self._image[entry.offset : entry.offset + byte_count]
-        return self._held.part(entry.offset, byte_count)
+        with self._lock:
+            part, seconds = self._held.part(entry.offset, byte_count), self._keep_at - time.monotonic()
+            if (seconds <= 0 or self._is_kept) and not self._held.is_kept(entry.offset):
+                self._keep()
+            elif self._held.timer is None and 0 < seconds < math.inf:
+                self._held.timer = _timer(seconds, weakref.WeakMethod(self._keep))
+        return part
 
     def _stored(self, name: str) -> Stored:
         entry = self._entry(name)
@@ -473,18 +513,16 @@ class View(Mapping):
 
     def _from_header(self, reading: Callable[[], Dict[str, _Value]]) -> Dict[str, _Value]:
         """Returns what reading() returns, if the header still belongs to this version."""
-        was_checked = self._checked
         try:
             found = reading()
         except (ValueError, KeyError, TypeError, AttributeError) as error:
-            self.check()  # the daemon may have taken the memory back, and written something else there
+            self._check_lease()  # the daemon may have taken the memory back, and written something else there
             raise CorruptError(
                 f"the safetensors data of '{self.model}' is damaged: {error}. Try another version; "
                 "Client.history() lists them"
             ) from error
         if self._handle is not None:
-            self.check()
-            self._checked = was_checked
+            self._check_lease()
         return found
 
 
@@ -578,13 +616,32 @@ def _elements_array(elements: Optional[List[Tuple[str, int, int]]]) -> Tuple[Any
     return array, len(elements)
 
 
+def _timer(seconds: float, keep: Callable[[], Optional[Callable[[], None]]]) -> threading.Timer:
+    def run() -> None:
+        # After a failure the view's own check() raises.
+        with contextlib.suppress(RevokedError, ClosedError):
+            if (method := keep()) is not None:
+                method()
+
+    timer = threading.Timer(seconds, run)
+    timer.name, timer.daemon = "emad-view", True
+    with contextlib.suppress(RuntimeError):  # Threads cannot start during interpreter shutdown.
+        timer.start()
+    return timer
+
+
 def _close(library: CDLL, handle: c_void_p, _client: object, held: _Held) -> None:
+    def warn_if_revoked() -> None:
+        if library.emad_view_check(handle) == EMAD_EREVOKED:
+            warn(
+                f"tensors of '{held.model}' are used after their view was closed, so their values are wrong. The EMA "
+                "in the daemon is unaffected. Clone the tensors before closing the view"
+            )
+
+    if held.timer is not None:
+        held.timer.cancel()
     # The mapping is not closed: arrays and tensors may lie over it, and the last of them unmaps it.
-    if held.keep() and library.emad_view_check(handle) == EMAD_EREVOKED:
-        warn(
-            f"tensors of '{held.model}' are used after their view was closed, so their values are wrong. The EMA in "
-            "the daemon is unaffected. Clone the tensors before closing the view"
-        )
+    held.keep(warn_if_revoked)
     library.emad_view_close(handle)
 
 

@@ -210,6 +210,7 @@ int view_handle(struct call *call)
 	reply_set(&reply, segment, header->segment.segment);
 	reply_set(&reply, segment_bytes, memory->bytes);
 	reply_set(&reply, fence, header->fence);
+	reply_set(&reply, lease_ms, call->service->settings.lease_min_ms);
 	reply_set(&reply, profile_index, version.profile);
 	reply_set(&reply, region_offset, geometry->region_offsets[version.profile]);
 	reply_set(&reply, region_bytes, geometry->images[version.profile]->image_bytes);

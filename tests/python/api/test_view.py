@@ -7,12 +7,15 @@ import mmap
 import os
 import threading
 import time
+import types
 import warnings
 
 import numpy as np
 import pytest
 import torch
 from conftest import WAIT_SECONDS
+from life_cycle_checks import wait_until
+from test_network import running
 
 import emad
 
@@ -180,7 +183,7 @@ def test_a_forked_process_keeps_the_arrays_of_a_view_without_a_warning(client, t
     view.check()
 
 
-def test_what_is_used_after_a_view_that_was_revoked_is_told(own_daemon, name):
+def test_what_is_used_after_a_view_that_was_revoked_is_told(own_daemon, name, stopped):
     value = np.zeros(1 << 16)
     with emad.Client(own_daemon.url) as client:
         with client.trainer(name, {"w": value}, profiles={"ema": "constant:decay=0"}) as trainer:
@@ -301,28 +304,67 @@ def test_a_view_is_one_whole_version_while_updates_go_on(client, name):
             pushing.join()
 
 
-def test_a_revoked_view_says_so_and_never_crashes(own_daemon, name):
+def revoke(client, trainer, view):
     """Views hold all versions but one; the daemon waits its guaranteed time, then takes the oldest back."""
-    value = np.zeros(1 << 16)
-    with emad.Client(own_daemon.url) as client:
-        with client.trainer(name, {"w": value}, profiles={"ema": "constant:decay=0"}) as trainer:
-            oldest = client.view(name)
-            array, tensor = oldest["w"], oldest.tensor("w")
-            held = []
-            for step in range(1, 18):
-                trainer.push(step, {"w": value + step}, wait=True)
-                held.append(client.view(name))
-            with pytest.raises(emad.RevokedError, match="1"):
-                oldest.check()
-            array.sum(), tensor.sum()  # must not crash, whatever the memory holds by now
-            with pytest.raises(emad.RevokedError):
-                with oldest:
-                    oldest["w"]
-            held[-1].check()
-            assert (held[-1]["w"] == 17).all()
+    held = []
+    while not view._library.emad_view_check(view._handle):  # view.check() would count as the user's own check
+        step = view.step + len(held) + 1
+        trainer.push(step, {key: np.full(1 << 16, float(step)) for key in "abc"}, wait=True)
+        held.append(client.view(view.model))
 
 
-def test_leaving_the_block_checks_unless_you_did(own_daemon, name):
+@pytest.fixture
+def stopped(monkeypatch):
+    """No view copies its tensors in time, as in a process that was stopped."""
+    monkeypatch.setattr(threading.Timer, "start", lambda timer: None)
+    monkeypatch.setattr("emad._view.time", types.SimpleNamespace(monotonic=lambda: 0))
+
+
+@pytest.fixture
+def leased(tmp_path, name):
+    """A client and a trainer whose tensors a, b and c are their step, which is 1."""
+    values = {key: np.ones(1 << 16) for key in "abc"}
+    with (
+        running(tmp_path / "run", "[limits]\nslots=3\nlease-min=2s\n") as daemon,
+        emad.Client(daemon.url) as client,
+        client.trainer(name, values, profiles={"ema": "constant:decay=0"}) as trainer,
+    ):
+        trainer.push(1, values, wait=True)
+        yield client, trainer
+
+
+@pytest.mark.long
+def test_the_values_of_an_open_view_never_change(leased, name):
+    with leased[0].view(name) as view:
+        array = view["a"]
+        wait_until(lambda: view._is_kept, "the copy")
+        late = view.tensor("b")
+        revoke(*leased, view)
+        assert (array == 1).all() and (late == 1).all() and (view.tensor("a") == 1).all()
+        with pytest.raises(emad.RevokedError):
+            view["c"]
+
+
+@pytest.mark.long
+def test_a_view_is_copied_before_its_guarantee_ends_but_not_at_once(leased, name, monkeypatch):
+    waits = []
+    monkeypatch.setattr(threading.Timer, "start", lambda timer: waits.append(timer.interval))
+    began = time.monotonic()
+    with leased[0].view(name) as view:
+        view["a"], view["b"]
+        is_short = time.monotonic() - began < 1
+        assert not is_short or (len(waits) == 1 and 0 < waits[0] <= 1 and not view._is_kept)
+
+
+@pytest.mark.long
+def test_a_view_that_could_not_be_copied_in_time_says_so(leased, name, stopped):
+    with pytest.raises(emad.RevokedError), leased[0].view(name) as view:
+        array = view["a"]
+        revoke(*leased, view)
+        array.sum()  # must not crash, whatever the memory holds by now
+
+
+def test_leaving_the_block_checks_unless_you_did(own_daemon, name, stopped):
     value = np.zeros(8)
     with emad.Client(own_daemon.url) as client:
         with client.trainer(name, {"w": value}, profiles={"ema": "constant:decay=0"}) as trainer:
@@ -362,3 +404,23 @@ def test_a_wait_for_the_application_ends_in_time(client, name):
         for view in held:
             view.close()
         assert trainer.flush().step == step
+
+
+@pytest.mark.long
+def test_a_resume_that_lacks_memory_says_whose_views_hold_it(tmp_path):
+    def trainer(name, mebibytes):
+        return client.trainer(name, {"w": np.zeros(mebibytes << 18, "f4")}, profiles=HALF, resume="auto")
+
+    limits = "[limits]\nmemory-max=100M\n"
+    with running(tmp_path / "run", limits) as daemon, emad.Client(daemon.url) as client:
+        with trainer("stored", 19) as stored:
+            stored.push(1, {"w": np.ones(19 << 18, "f4")}, wait=True)
+        daemon.stop()
+        daemon.start()
+        with trainer("read", 1) as read, trainer("other", 19):
+            views = []
+            for step in range(1, 6):
+                read.push(step, {"w": np.ones(1 << 18, "f4")}, wait=True)
+                views.append(client.view("read"))
+            with pytest.raises(emad.Error, match="is on disk.*views of 'read'"):
+                trainer("stored", 19)

@@ -100,7 +100,7 @@ def unmarked_shards_are_refused_at_the_start(rank):
     for kind, options in (("replicas", {}), ("group", {"group": dist.group.WORLD})):
         assert refusals_of([rank == 3], name=f"{kind}-at-once", **options)
         assert refusals_of([0, 0, rank + 1, 1], name=f"{kind}-after-warm-up", **options)
-        assert train(layer(), [0] * 15 + [rank + 1], name=f"{kind}-late", **options)[2] == 1
+        assert train(layer(), [0] * 15 + [rank + 1], name=f"{kind}-late", **options)[2] == (kind == "group")
         assert train(layer(), [rank + 1] * 2, name=f"{kind}-own-{rank}")[1:] == (True, 0)
         assert train(layer(), [1, 1], name=f"{kind}-alike", **options)[1:] == (True, 0)
 

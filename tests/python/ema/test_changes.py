@@ -145,21 +145,12 @@ def test_an_assigned_decay_keeps_the_registration_and_binds_no_later_job(own_dae
 
 
 @pytest.mark.parametrize("is_subclass", [True, False])
-@pytest.mark.parametrize(
-    ("kind", "member"),
-    [
-        ("EMAModel", "get_decay"),
-        ("ModelEmaV3", "get_decay"),
-        ("ModelEmaV3", "apply_update_"),
-        ("EMA", "get_current_decay"),
-        ("EMA", "update_moving_average"),
-    ],
-)
-def test_an_override_raises_at_the_start_unless_a_schedule_replaces_it(client, monkeypatch, kind, member, is_subclass):
+@pytest.mark.parametrize(("kind", "member"), [("ModelEmaV3", "apply_update_"), ("EMA", "update_moving_average")])
+def test_an_override_raises_unless_a_schedule_replaces_it(client, monkeypatch, kind, member, is_subclass):
     def overridden(**options):
         training = Training(kind, client=client, **options)
         if not is_subclass:
-            setattr(training.ema, member, lambda *_: 0.99)
+            setattr(training.train(11).ema, member, lambda *_: 0.99)
             training.train(1)
         return training
 
@@ -172,13 +163,35 @@ def test_an_override_raises_at_the_start_unless_a_schedule_replaces_it(client, m
     assert len(told) == 1
 
 
-@pytest.mark.parametrize(("kind", "member"), [("EMAModel", "get_decay"), ("EMA", "get_current_decay")])
-def test_an_override_in_the_middle_of_training_is_reported_once(client, kind, member):
-    training = Training(kind, client=client).train(11)
-    setattr(training.ema, member, lambda *_: 0.99)
-    with training.ema, pytest.warns(emad.UsageWarning, match=f"{member} is overridden") as told:
-        training.train(3)
-    assert len(told) == 1 and getattr(training.ema, "cur_decay_value", 0) != 0.99
+DECAYS = {"ModelEMA": "decay", "EMAModel": "get_decay", "ModelEmaV3": "get_decay", "EMA": "get_current_decay"}
+
+
+@pytest.mark.parametrize("start", [0, 11])
+@pytest.mark.parametrize(("kind", "member"), DECAYS.items())
+def test_an_overridden_decay_raises_once_it_differs(client, kind, member, start):
+    training, logged = Training(kind, client=client).train(start), []
+    inner = getattr(training.ema, member)
+
+    def logging(*arguments):
+        logged.append(inner(*arguments))
+        return logged[-1] + 1e-4 * (len(logged) > 3)
+
+    setattr(training.ema, member, logging)
+    with training.ema:
+        before = training.train(3).shown()
+        with pytest.raises(TypeError, match=f"{member} is overridden and gives .* for update {start + 4}.*schedule="):
+            training.train(1)
+        assert training.shown() == before
+
+
+@pytest.mark.filterwarnings("ignore:emad. ignoring")
+@pytest.mark.parametrize(("kind", "member"), DECAYS.items())
+def test_an_overridden_decay_is_accepted_with_the_same_schedule(client, monkeypatch, kind, member):
+    monkeypatch.setattr(emad.torch, kind, type("Own", (getattr(emad.torch, kind),), {member: lambda *_: 0.99}))
+    Training(kind, client=client, schedule="constant:decay=0.99").train(12).ema.close()
+    for options in ({}, {"schedule": "constant:decay=0.98"}):
+        with (training := Training(kind, client=client, **options)).ema, pytest.raises(TypeError, match=member):
+            training.train(1)
 
 
 EDITS = {

@@ -44,12 +44,27 @@ class Job(Training):
             weight.data.copy_(values.bfloat16())
 
 
+@pytest.mark.parametrize("start", [1, 12])
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_cast_to_more_precision_than_the_ema_receives_raises_at_the_start(client, kind):
-    with (job := Job(kind, "float16", client=client)).ema:
+def test_a_cast_to_more_precision_than_the_ema_receives_raises(client, kind, start):
+    with (job := Job(kind, "float16", client=client).train(start)).ema:
         job.model.float()
         with pytest.raises(emad.ManifestError, match="before you create"):
             job.train(1)
+
+
+@pytest.mark.parametrize("kind", ["ModelEMA", "AveragedModel", "ModelEmaV3", "EMA"])
+def test_a_new_ema_continues_after_such_a_cast(client, name, kind):
+    job = Job(kind, "float16", client=client, name=name).train(12)
+    job.model.float()
+    with pytest.raises(emad.ManifestError, match=f"name='{name}' and resume='adapt'"):
+        job.train(1)
+    before = client.view(name).state_dict()["0.weight"].clone()
+    with job.make(resume="adapt") as job.ema:
+        job.model[0].weight.data.copy_(before + 1e-4)
+        job.update()
+        moved = job.kind.shown(job.ema)[0] - before
+        assert 0 < moved.min() <= moved.max() < 0.5e-4
 
 
 def cases():

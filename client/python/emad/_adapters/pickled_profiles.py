@@ -60,10 +60,12 @@ def _carrier_of(tensor: torch.Tensor, extras: Mapping[str, Any]) -> _Carrier:
     return made
 
 
-def put(layout: MutableMapping[str, Any], keys: Iterable[str], extras: Mapping[str, Any]) -> None:
-    """Makes the smallest of these entries carry `extras`, if those have further profiles."""
+def put(
+    layout: MutableMapping[str, Any], keys: Iterable[str], extras: Mapping[str, Any], needs_count: bool = False
+) -> None:
+    """Makes the smallest of these entries carry `extras`, if those have further profiles or the only count."""
     plain = [key for key in keys if is_plain(layout.get(key)) and not layout[key].requires_grad]
-    if extras["profiles"] and plain:
+    if (extras["profiles"] or needs_count) and plain:
         key = min(plain, key=lambda key: (layout[key].is_floating_point(), layout[key].numel()))
         layout[key] = _carrier_of(layout[key], extras)
 

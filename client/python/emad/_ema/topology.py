@@ -138,7 +138,7 @@ class Replicated(Topology):
     replicas: Copies
 
     def __init__(self, replicas: Copies, local_count: int) -> None:
-        self.replicas, self.check, self._local_count = replicas, replicas.check, local_count
+        self.replicas, self._local_count = replicas, local_count
 
     @property
     def follows(self) -> bool:  # type: ignore[override]

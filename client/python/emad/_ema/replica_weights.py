@@ -1,0 +1,153 @@
+"""Finds the parameters in which a DDP replica differs from the rank whose weights the daemon averages.
+
+A forward pass may write to parameters, as that of Embedding(max_norm=), a codebook or ActNorm does. So in the first
+updates that rank, the writer, publishes a checksum of each parameter, and the replicas compare theirs. Later nothing is
+exchanged. Only a replica that reads its averaged module compares its weights, with the norms that the daemon has.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Callable, Collection
+from typing import Any
+
+import torch
+
+from .._errors import Error, ManifestError
+from .._group.copies import is_replicated
+from .._models.loading import is_plain
+from .._models.modules import Place, Places, canonical_name, data_parallel_group, unwrap
+from .._models.optimizers import call_before_steps_of_any, weakly
+from .._models.samples import checksums
+from .._tensors import describe
+from .session import Session
+
+_UPDATES_MIN, _UPDATES_MAX = 3, 10  # More than the minimum are compared while the learning rate is 0.
+_FIRST_SECONDS, _LATER_SECONDS = 60.0, 10.0  # A script may let the writer update only after this rank.
+_NORM_TOLERANCE = 1e-5  # The daemon sums the squares in float32.
+_SAMPLE_VALUES = 64
+_CHECK_PERIOD = 16  # A module that is read at each step is checked once in so many updates.
+
+OWN_NAMES = "give each rank's EMA its own name=, such as f'run42/net-{rank}'"
+
+
+class ReplicaWeights:
+    def __init__(self, session: Session) -> None:
+        self._session, self._replicas = session, session.topology.replicas
+        self._is_early = self._replicas is not None and torch.distributed.get_world_size() > 1
+        self._places: dict[str, Place] = {}
+        self._sums: dict[str, int] = {}  # Those of the last update.
+        self._is_trained = False  # Whether the weights have changed between two updates.
+        self._loose: set[str] = set()  # The parameters that change between an update and the next optimizer step.
+        self._hooks: list[Callable[[], None]] = []
+        self._pushed: tuple[int, list[int], torch.Tensor] | None = None  # The step, version counters, and a sample.
+        self._read_at = self._checked_at = -_CHECK_PERIOD
+        self.parted = ""
+        """The name of a parameter that differs, and whose EMA this rank does not have."""
+
+    def compare(self, target: Any, call: int) -> dict[str, Place]:
+        """Returns the parameters that differ in one of the first updates. Raises if the models differ as a whole."""
+        if not self._is_early:
+            return {}
+        session, replicas = self._session, self._replicas
+        assert replicas is not None
+        places = Places(unwrap(target)).places if isinstance(target, torch.nn.Module) else session.source.places
+        self._places = {canonical_name(one.name): one for one in places if _is_compared(one)}
+        before, self._sums = self._sums, self._checksums()
+        was_trained, self._is_trained = self._is_trained, self._is_trained or before not in ({}, self._sums)
+        topic, seconds = f"{call}/{session.record.count.updates}", _LATER_SECONDS if before else _FIRST_SECONDS
+        theirs = replicas.exchange_sums(topic, self._sums, seconds)
+        is_enough = call + 1 >= (_UPDATES_MIN if self._is_trained else _UPDATES_MAX)
+        self._is_early = theirs is not None and not is_enough
+        if session.topology.follows and not (before or self._hooks):
+            self._hooks = call_before_steps_of_any(weakly(self._tensors), weakly(self._before_step))
+        while self._hooks and not self._is_early:
+            self._hooks.pop()()
+        differing = {name for name, total in (theirs or {}).items() if self._sums.get(name, total) != total}
+        if not was_trained and self._is_other_model(differing, target):
+            self._is_early = False
+            raise ManifestError(
+                f"the ranks have different weights, but the EMA '{session.name}' averages only one rank's. If they "
+                f"should be equal, check that DDP synchronizes them. If the ranks hold different shards or models, "
+                f"{OWN_NAMES}"
+            )
+        return {name: self._places[name] for name in differing}
+
+    def on_push(self) -> None:
+        """Notes enough to tell later whether the model still has the weights of this update."""
+        tensors = self._tensors()
+        if (trained := next((one for one in reversed(tensors) if one.requires_grad), None)) is not None:
+            versions = [one._version for one in tensors]  # noqa: SLF001
+            self._pushed = self._session.record.pushed_step, versions, _sample_of(trained).clone()
+
+    def check(self, own: Collection[str]) -> None:
+        """Raises if a parameter other than `own` is known to differ. Call it when the averaged module is read."""
+        step = self._session.record.pushed_step
+        is_teacher, self._read_at = 0 <= step - self._read_at <= 1, step
+        is_checked = step == self._checked_at or (is_teacher and 0 < step - self._checked_at < _CHECK_PERIOD)
+        if not (self.parted or is_checked) and (unchanged := self._unchanged()):
+            self._checked_at = step
+            self.parted = self._find_parted({name: one for name, one in unchanged.items() if name not in own})
+        if self.parted:
+            raise ManifestError(
+                f"'{self._session.name}': this rank's '{self.parted}' differs from rank 0's, and its averaged module "
+                f"would have rank 0's EMA. Use average_parameters() to get that, or {OWN_NAMES}"
+            )
+
+    def _unchanged(self) -> dict[str, torch.Tensor]:
+        """Returns the parameters that still have the values of the last push."""
+        if self._pushed is None or self._pushed[0] != self._session.record.pushed_step:
+            return {}
+        (_, versions, sample), tensors = self._pushed, self._tensors()
+        # The sample shows writes to all weights that PyTorch does not count, such as those of a fused optimizer.
+        trained = next((one for one in reversed(tensors) if one.requires_grad), None)
+        if len(tensors) != len(self._places) or trained is None or _sample_of(trained).tolist() != sample.tolist():
+            return {}
+        rows = zip(self._places, tensors, versions)
+        same = ((name, one) for name, one, version in rows if one._version == version)  # noqa: SLF001
+        return {name: one.detach() for name, one in same if name not in self._loose}
+
+    def _find_parted(self, weights: dict[str, torch.Tensor]) -> str:
+        shown: dict[str, Any] = {}
+        with contextlib.suppress(Error):  # The read itself reports a daemon that has failed.
+            shown = self._session.show(with_tensors=True) or {}
+        rows = shown["tensors"] if shown.get("step") == self._session.record.pushed_step else ()
+        for row in rows:
+            weight = weights.get(row["name"])
+            if weight is not None and row.get("norm") is not None and describe("", weight)[0] == row["dtype"]:
+                parts = weight.flatten().split(1 << 22)  # A float64 copy of a whole tensor would be large.
+                norm = math.hypot(*(float(torch.linalg.vector_norm(one, dtype=torch.float64)) for one in parts))
+                if math.isfinite(norm) and not math.isclose(norm, row["norm"], rel_tol=_NORM_TOLERANCE, abs_tol=1e-15):
+                    return str(row["name"])
+        return ""
+
+    def _is_other_model(self, differing: Collection[str], target: Any) -> bool:
+        """Whether most trained matrices differ, although no wrapper synchronizes the gradients."""
+        trained = {name: place.table[place.key] for name, place in self._places.items() if differing}
+        trained = {name: one for name, one in trained.items() if one.requires_grad}
+        matrices = [name for name, one in trained.items() if one.dim() > 1] or list(trained)
+        if 2 * sum(name in differing for name in matrices) <= len(matrices):
+            return False
+        is_wrapped = isinstance(target, torch.nn.Module) and data_parallel_group(target) is not None
+        return not (is_wrapped or is_replicated(trained.values()))
+
+    def _tensors(self) -> list[torch.Tensor]:
+        return [place.table[place.key] for place in self._places.values() if place.found() is not None]
+
+    def _checksums(self) -> dict[str, int]:
+        tensors = self._tensors()
+        return dict(zip(self._places, checksums(tensors).tolist())) if len(tensors) == len(self._places) > 0 else {}
+
+    def _before_step(self, _optimizers: object) -> None:
+        self._loose.update(name for name, total in self._checksums().items() if self._sums.get(name) != total)
+
+
+def _is_compared(place: Place) -> bool:
+    tensor: Any = None if place.is_buffer else place.found()
+    is_float = is_plain(tensor) and tensor.is_floating_point() and tensor.element_size() > 1
+    return is_float and not (tensor.is_meta or tensor.is_inference())
+
+
+def _sample_of(tensor: torch.Tensor) -> torch.Tensor:
+    return tensor.detach().as_strided((min(tensor.numel(), _SAMPLE_VALUES) * tensor.is_contiguous(),), (1,))

@@ -1,0 +1,186 @@
+"""DDP ranks whose parameters differ. As a program this file is one of two ranks."""
+
+import copy
+import random
+import sys
+import warnings
+from pathlib import Path
+from unittest import mock
+
+import emad.torch
+import pytest
+import torch
+import torch.distributed as dist
+from emad._ranks import rendezvous
+from torch.nn.parallel import DistributedDataParallel
+
+sys.path.append(str(Path(__file__).parents[1] / "support"))  # for the ranks
+from ema_classes import KINDS
+
+DECAY = {"schedule": "constant:decay=0.75"}
+WRITES = "max_norm", "codebook", "actnorm"
+
+
+class Net(torch.nn.Module):
+    """Its forward pass writes to parameters, with values from the rank's own batch."""
+
+    def __init__(self, writes=(), seed=0):
+        super().__init__()
+        torch.manual_seed(seed)
+        self.writes, self.has_run = writes, False
+        self.table = torch.nn.Embedding(40, 6, max_norm=1.0 if "max_norm" in writes else None)
+        self.codebook = torch.nn.Parameter(torch.zeros(6), requires_grad=False)
+        self.shift = torch.nn.Parameter(torch.zeros(6))
+        self.layers = torch.nn.Sequential(torch.nn.Linear(6, 6), torch.nn.BatchNorm1d(6), torch.nn.Linear(6, 6))
+
+    def forward(self, indices):
+        rows = self.table(indices)
+        if "codebook" in self.writes:
+            self.codebook.data.lerp_(rows.detach().mean(0), 0.1)
+        if "actnorm" in self.writes and not self.has_run:
+            self.shift.data.copy_(-rows.detach().mean(0))
+        self.has_run = True
+        return self.layers(rows + self.shift + self.codebook)
+
+
+class Job:
+    """Trains with one of the classes, and computes this rank's EMA beside it."""
+
+    def __init__(self, kind, net, is_wrapped=True, **options):
+        self.net, self.kind, self.model = net, KINDS[kind], DistributedDataParallel(net) if is_wrapped else net
+        self.optimizer = torch.optim.SGD([one for one in net.parameters() if one.requires_grad], 0.05)
+        self.ema = self.kind.make(net, optimizer=self.optimizer, **DECAY, **options)
+        self.wanted = [one.detach().clone() for one in net.parameters()]
+        self.batches = torch.Generator().manual_seed(dist.get_rank())
+
+    def train(self, count):
+        copies_frozen = isinstance(self.ema, emad.torch.EMAModel)
+        for _ in range(count):
+            self.optimizer.zero_grad()
+            (self.model(torch.randint(40, (8,), generator=self.batches)) - 1).square().mean().backward()
+            self.optimizer.step()
+            self.kind.update(self.ema, self.net)
+            for average, weight in zip(self.wanted, self.net.parameters()):
+                average.lerp_(weight.detach(), 1 if copies_frozen and not weight.requires_grad else 0.25)
+        return self
+
+    def check_module(self):
+        torch.testing.assert_close([one.detach() for one in self.kind.shown(self.ema)], self.wanted, rtol=0, atol=2e-6)
+        dist.barrier()
+
+    def check_state(self):
+        """Checks that state_dict() has rank 0's EMA, whatever its keys are."""
+        first = copy.deepcopy(self.wanted)
+        for one in first:
+            dist.broadcast(one, 0)
+        state = self.ema.state_dict()
+        values = state.get("shadow_params") or [
+            one for key, one in state.get("ema", state).items() if "online" not in key
+        ]
+        for one in first:
+            alike = (other for other in values if torch.is_tensor(other) and other.shape == one.shape)
+            assert any(torch.allclose(one, other.to(one.dtype), rtol=0, atol=2e-6) for other in alike)
+        if hasattr(self.ema, "is_sharded"):
+            with self.ema.average_parameters(self.net):
+                torch.testing.assert_close([one.detach() for one in self.net.parameters()], first, rtol=0, atol=2e-6)
+        dist.barrier()
+
+    def close(self):
+        self.ema.close()
+        dist.barrier()
+
+
+def random_scripts(seeds):
+    for seed in seeds:
+        draw = random.Random(seed)
+        kind, writes = list(KINDS)[seed % len(KINDS)], draw.sample(WRITES, draw.randint(1, 3))
+        print(seed, kind, writes, flush=True)
+        job = Job(kind, Net(writes), name=f"random-{seed}").train(draw.randint(1, 4))
+        _held = None
+        for action in draw.choices(["train", "train", "module", "state", "hold", "drop"], k=8):
+            match action:
+                case "train":
+                    job.train(draw.randint(1, 6))
+                case "module":
+                    job.check_module()
+                case "state":
+                    job.check_state()
+                case _:
+                    _held = job.kind.shown(job.ema) if action == "hold" else None
+        job.check_module()
+        job.close()
+
+
+def ranks_that_part_later(rank):
+    for kind in KINDS:
+        job = Job(kind, Net(), name=f"late-{kind}").train(12)
+        with mock.patch.object(rendezvous, "ask") as ask, mock.patch("emad._group.copies.Copies.exchange_sums") as sums:
+            job.train(3).check_module()
+        assert not (ask.called or sums.called)
+        job.model = job.net  # As with local SGD, the gradients are no longer shared.
+        job.train(5)
+        dist.barrier()
+        job.check_state()
+        if rank:
+            with pytest.raises(emad.ManifestError, match=r"differs from rank 0's.*average_parameters.*own name="):
+                job.kind.shown(job.ema)
+            dist.barrier()
+        else:
+            job.check_module()
+        job.check_state()
+        job.close()
+    job = Job("ModelEMA", Net(), name=f"late-own-{rank}").train(12)
+    job.model = job.net
+    job.train(5).check_module()
+    job.close()
+
+
+def an_ensemble(rank):
+    job = Job("ModelEmaV3", Net(seed=rank), is_wrapped=False, name="ensemble")
+    if rank:
+        with pytest.raises(emad.ManifestError, match="the ranks have different weights.*own name="):
+            job.train(1)
+    else:
+        job.train(1)
+    job.close()
+    job = Job("ModelEmaV3", Net(seed=rank), is_wrapped=False, name=f"ensemble-{rank}")
+    job.train(5).check_module()
+    job.close()
+
+
+def an_average_without_its_count():
+    wrapped = DistributedDataParallel(net := Net())
+    with emad.torch.ModelEMA(wrapped, name="uncounted") as ema:
+        average = {key: value * 1.25 for key, value in net.state_dict().items()}
+        ema.ema.load_state_dict(average)
+        with pytest.raises(emad.ScheduleError, match="no update count.*ema.updates"):
+            ema.update(wrapped)
+        ema.updates = 100_000
+        ema.update(wrapped)
+        torch.testing.assert_close(ema.ema.table.weight, average["table.weight"], rtol=1e-3, atol=0)
+        dist.barrier()
+
+
+@pytest.mark.skipif(not dist.is_available(), reason="this PyTorch has no process groups")
+@pytest.mark.parametrize("part", ["random", "late", "start", pytest.param("many", marks=pytest.mark.long)])
+def test_each_rank_has_its_own_ema_or_an_error(daemon, part):
+    from ranks import run_ranks
+
+    run_ranks(daemon, [__file__, part])
+
+
+if __name__ == "__main__":
+    warnings.simplefilter("error", emad.EmadWarning)
+    warnings.filterwarnings("ignore", "emad: ignoring")  # The schedule replaces each class's own decay.
+    dist.init_process_group("gloo")
+    match sys.argv[1]:
+        case "random":
+            random_scripts(range(12))
+        case "many":
+            random_scripts(range(12, 72))
+        case "late":
+            ranks_that_part_later(dist.get_rank())
+        case "start":
+            an_ensemble(dist.get_rank())
+            an_average_without_its_count()
+    dist.destroy_process_group()

@@ -1,6 +1,7 @@
 """emactl export --like writes folders that transformers and diffusers load, whatever they did to the tensors on loading."""
 
 import json
+import sys
 
 import emad.torch
 import pytest
@@ -219,3 +220,18 @@ def test_an_early_diffusers_checkpoint_keeps_its_names(run, client, name, tmp_pa
     state = averaged(model, name, client)
     assert run("export", name, "--like", tmp_path / "base", "-o", tmp_path / "out").returncode == 0
     assert_has(type(model).from_pretrained(tmp_path / "out"), state)
+
+
+def test_experts_that_the_loader_fuses_are_refused_in_an_import_or_continued(run, daemon, name, tmp_path, monkeypatch):
+    monkeypatch.setenv("EMAD_PYTHON", sys.executable)
+    kind = library("transformers").MixtralForCausalLM
+    model, average = (kind(kind.config_class(num_local_experts=4, **TEXT)) for _ in range(2))
+    average.save_pretrained(tmp_path / "ema")
+    torch.save(kind.from_pretrained(tmp_path / "ema").state_dict(), tmp_path / "loaded.pt")
+    options = {"name": name, "url": daemon.url, "schedule": "constant:decay=0.5", "resume": "adapt"}
+    assert run("import", name, tmp_path / "ema", "--updates", 9).returncode == 0
+    with pytest.raises(emad.ManifestError, match="block_sparse_moe"):
+        emad.torch.ModelEMA(model, **options)
+    assert run("import", name, tmp_path / "loaded.pt", "--updates", 9, "--replace").returncode == 0
+    with emad.torch.ModelEMA(model, **options) as ema:
+        assert_has(ema.ema, average.state_dict())

@@ -25,10 +25,11 @@ def network():
 
 
 def train(model, theirs, steps, ours=None):
+    optimizer = torch.optim.SGD(model.parameters(), lr=1)
     for step in steps:
-        with torch.no_grad():
-            for weight in model.parameters():
-                weight.add_(torch.randn_like(weight))
+        for weight in model.parameters():
+            weight.grad = torch.randn_like(weight)
+        optimizer.step()
         theirs.step(step)
         if ours is not None:
             ours.update(model)

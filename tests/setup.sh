@@ -11,6 +11,7 @@
 #   tests/setup.sh stacks       an interpreter with earlier releases of torchtitan and megatron-core, for `make check-stacks`
 #   tests/setup.sh coverage     the tests' interpreter with gcovr, and with coverage.py in every process, for `make coverage`
 #   tests/setup.sh newest       an interpreter with the newest torchtitan and megatron-core, for `make check-newest`
+#   tests/setup.sh originals    the same with today's releases of the libraries that emad follows, for `make check-originals`
 #   tests/setup.sh cuda         an interpreter with PyTorch's CUDA build, for `make check-cuda`; prints its path
 #   tests/setup.sh torch 2.6    an interpreter with an older PyTorch from conda-forge, for `make check-versions`
 #   tests/setup.sh gcc 11       that gcc, or the `newest`, with the libraries from conda-forge; prints their directory
@@ -51,6 +52,8 @@ others+=(sentence-transformers==6.4.0 loralib==0.1.2 jsonargparse==4.55.0 docstr
 # All of it has a folder to itself, because Transformers uses torchvision and the quantizers where it finds them.
 tested=(timm==1.1.0 pytorch-ignite==0.5.5 ema-pytorch==0.8.3)
 tested_needs=(torchvision==0.29.2 expecttest==0.3.0 torchao==0.18.0 bitsandbytes==0.51.0)
+# Ultralytics is there too, because it needs torchvision.
+tested_needs+=(ultralytics==8.4.277 opencv-python-headless==5.1.0.95 polars==2.2.0 polars-runtime-32==2.2.0)
 pytorch_source=pytorch_2.6.0+dfsg.orig.tar.xz
 pytorch_source_sha256=099a9601bc40d67656e75735c44abedb0fbe92d08817852ab7472eebb7e6ddff
 frameworks_venv=build/frameworks
@@ -69,6 +72,10 @@ newest=("${requirements[0]}" safetensors numpy scikit-learn pytest pyyaml tokeni
 # torchtitan 0.5 needs attn-gym 0.0.21, which pip does not find.
 newest+=(tyro==1.0.17 typeguard==4.8.0 einops==0.8.2 grain==0.2.18 renderers==0.1.12 attn-gym==0.0.17 httpx pillow psutil)
 newest_alone=(torchtitan==0.4.0 megatron-core==0.21.0 spmd_types==0.3.1 torch_checkpointing==0.1.1 torch_remat==0.2.2)
+# Libraries whose numbers emad promises, without versions, and what they import. The second list has requirements for screens and GPUs.
+followed=(torch torchvision lightning timm torch-ema ema-pytorch diffusers)
+followed+=(opencv-python-headless polars matplotlib cloudpickle addict platformdirs rich termcolor yapf)
+followed_alone=(ultralytics mmengine torchtitan)
 # The emulated CUDA runtime is compiled with the headers in NVIDIA's wheels. PyTorch's requirements lack one of these wheels.
 cuda_requirements=("${requirements[0]}" nvidia-cuda-crt==13.2.86 safetensors numpy pytest "${frameworks[@]:0:4}" "${sharder_needs[@]}"
 	pillow requests)
@@ -474,6 +481,18 @@ newest() {
 	echo "$PWD/$folder/bin/python"
 }
 
+originals() {
+	local folder=build/originals base
+	base=$(newest)
+	venv_upon "$base" "$folder"
+	"$folder/bin/python" -m pip -q install --no-compile --upgrade "${followed[@]}" >&2 </dev/null
+	"$folder/bin/python" -m pip -q install --no-compile --upgrade --no-deps "${followed_alone[@]}" >&2 </dev/null
+	# The tests would skip a library that cannot be imported.
+	YOLO_OFFLINE=1 YOLO_CONFIG_DIR=$folder "$folder/bin/python" -c 'import diffusers.training_utils, ema_pytorch, lightning, mmengine.model
+import timm, torch_ema, torchtitan.components.optim, ultralytics' >&2
+	echo "$PWD/$folder/bin/python"
+}
+
 # conda-forge has builds for the CPU alone, which are a tenth of PyPI's in size.
 older_torch() { # VERSION
 	local folder=build/torch-$1 wanted=("$python_min" "${peers[@]}")
@@ -569,8 +588,8 @@ demo() {
 }
 
 case ${1-} in
-'') die "usage: tests/setup.sh PURPOSE... | list PURPOSE | python | demo | frameworks | stacks | coverage | newest | cuda | torch VERSION | transformers VERSION | gcc VERSION" ;;
-python | demo | frameworks | stacks | coverage | newest | cuda) "$1" ;;
+'') die "usage: tests/setup.sh PURPOSE... | list PURPOSE | python | demo | frameworks | stacks | coverage | newest | originals | cuda | torch VERSION | transformers VERSION | gcc VERSION" ;;
+python | demo | frameworks | stacks | coverage | newest | originals | cuda) "$1" ;;
 torch) older_torch "$2" ;;
 transformers) older_transformers "$2" ;;
 gcc) other_gcc "$2" ;;

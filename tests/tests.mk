@@ -138,6 +138,8 @@ together := $(patsubst %,tests/python/integrations/test_%.py,callback_metrics ca
 	framework_examples framework_originals framework_pages lightning lightning_packages onnx peft transformers trl)
 hub_file := tests/python/integrations/test_published_models.py
 stacks_jobs := $(patsubst %,python:%,$(wildcard tests/python/stacks/test_*.py))
+originals_jobs := $(patsubst %,share:tests/python/%.py,ema/test_drop_ins ema/test_drop_ins_averaged_model ema/test_ema_pytorch ema/test_equality \
+	ema/test_originals integrations/test_diffusers integrations/test_framework_originals integrations/test_ultralytics stacks/test_torchtitan_ema)
 hub_jobs := python:$(hub_file)
 checkpoints_jobs := python:tests/python/integrations/test_checkpoint_files.py
 integrations_jobs := share:$(subst $(space),:,$(together)) \
@@ -243,6 +245,9 @@ check-stacks: ## Compatibility tests: trains, kills and resumes torchtitan and m
 check-newest: ## Compatibility tests: the same with the newest releases of torchtitan and megatron-core; installs 7 GB
 	$(call set_up)
 	+@PYTHON=$$(tests/setup.sh newest) && export PYTHON && $(inner) tests-run SUITES=stacks
+check-originals: ## Compatibility tests: the drop-in classes and the schedules beside today's releases of their originals; installs 8 GB
+	$(call set_up)
+	+@PYTHON=$$(tests/setup.sh originals) && export PYTHON && $(inner) tests-run SUITES=originals
 check-released: ## Compatibility tests: this tree together with the last release, which it builds
 	$(call set_up)
 	$(call run_with_python,released)

@@ -17,6 +17,9 @@ enum { CONSTANT_DECAY };
 struct schedule_result yolo_at(const double *values, const struct schedule_call *call);
 enum { YOLO_DECAY, YOLO_TAU, YOLO_UPDATES };
 
+struct schedule_result ultralytics_at(const double *values, const struct schedule_call *call);
+enum { ULTRALYTICS_DECAY, ULTRALYTICS_UPDATES };
+
 struct schedule_result tf_at(const double *values, const struct schedule_call *call);
 enum { TF_DECAY, TF_NUM_UPDATES };
 

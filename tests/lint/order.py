@@ -98,6 +98,7 @@ PACKAGE_LAYERS = (
     "torch",
     "lightning",
     "transformers",
+    "ultralytics",
     "__init__",
 )
 # These import only PyTorch, so any layer may use them.

@@ -98,7 +98,7 @@ def pick_package(files):
 
 
 def pick_engine(files):
-    public = ("torch.py", "lightning.py", "transformers.py")
+    public = ("torch.py", "lightning.py", "transformers.py", "ultralytics.py")
     return [path for path in pick_python(files) if "/emad/_ema/" in path or "/emad/_adapters/" in path or path.removeprefix("client/python/emad/") in public]
 
 

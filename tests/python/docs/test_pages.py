@@ -224,7 +224,7 @@ def test_schedules_are_written_as_their_page_says(emactl):
 
 
 def test_the_versions_that_the_guide_names_are_those_of_the_tests():
-    setup = (ROOT / "tests/setup.sh").read_text() + (ROOT / "tests/ultralytics/resume.py").read_text()
+    setup = (ROOT / "tests/setup.sh").read_text()
     rows = re.findall(r"`([\w-]+)` (\d[\d.]*\d)", (ROOT / "tests/README.md").read_text())
     assert len(rows) > 10
     assert [row for row in rows if "==".join(row) not in setup] == []

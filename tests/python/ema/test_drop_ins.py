@@ -291,7 +291,7 @@ def test_model_ema_v3_has_the_decay_of_the_step_that_it_is_told(client, name, mo
                 assert_same(ours.state_dict(), theirs.state_dict())
 
 
-# Ultralytics, of which a library with the same names stands here: the tests cannot install it (tests/ultralytics/ does).
+# A library with the names and the earlier warm-up of Ultralytics. test_ultralytics.py has the real one.
 
 LIBRARY = """
 import copy, math, torch

@@ -11,7 +11,7 @@ import textwrap
 import types
 from pathlib import Path
 
-MODULES = ("emad.torch", "emad.lightning", "emad.transformers", "emad", "emad.migrate")
+MODULES = ("emad.torch", "emad.lightning", "emad.transformers", "emad.ultralytics", "emad", "emad.migrate")
 INTRODUCTION = """# Python API reference
 
 Generated from the docstrings by `make api-reference`. Start with the [quickstart](quickstart.md).

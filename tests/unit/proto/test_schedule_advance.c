@@ -338,6 +338,7 @@ static const char *const GAPS[] = {
 	"constant",
 	"yolo",
 	"yolo:begin=500",
+	"ultralytics",
 	"timm:warmup=1,after=20",
 	"diffusers:after=7",
 	"ema-pytorch",

@@ -20,6 +20,7 @@ static const struct {
 	{2, "constant:decay=0.5", "constant:decay=0.25"},
 	{0.5, "constant:decay=0.25", "constant:decay=0.5"},
 	{1, "yolo", "yolo"},
+	{4, "ultralytics:decay=0.5,updates=100", "ultralytics:decay=0.0625,updates=25"},
 	{4, "yolo:decay=0.5,updates=100", "yolo:decay=0.0625,tau=500,updates=25"},
 	{2, "tf:decay=0.5", "tf:decay=0.25"},
 	{2, "torch-ema:decay=0.5,use_num_updates=0", "torch-ema:decay=0.25,use_num_updates=0"},

@@ -13,7 +13,7 @@ static const char *const SCHEDULES[] = {
 	"diffusers:after=7", "ema-pytorch", "ema-pytorch:after=3,every=4,cadence=3", "ema-pytorch-karras", "k-diffusion:gamma=10",
 	"half-life:interval=5,start=100", "torchtitan:every=3,start=50", "swa", "swa:interval=7", "averaged-model",
 	"mmengine:interval=4", "mmdet-exp:cadence=2", "keras", "lightning:every=6,start=30", "fairseq:every=3,start=11",
-	"linear:total=100", "cosine:total=100", "optax", "optax:debias=0", "paddle", "bema", "power", "edm",
+	"linear:total=100", "cosine:total=100", "ultralytics", "optax", "optax:debias=0", "paddle", "bema", "power", "edm",
 };
 
 START_TEST(a_weight_that_is_whole_is_so_many_calls)

@@ -6,6 +6,7 @@ The tests can err only towards "held", which costs time and memory but gives no 
 from __future__ import annotations
 
 import collections
+import ctypes
 import functools
 import gc
 import math
@@ -103,7 +104,15 @@ def _count(one: object) -> int:
 def _users_of(tensor: torch.Tensor) -> int:
     """The number of tensors, arrays and variables that have the tensor's memory, plus a constant."""
     storage = tensor.untyped_storage()
-    return int(torch._C._storage_Use_Count(storage._cdata)) + _count(storage)  # noqa: SLF001
+    return int(_storage_use_count(storage._cdata)) + _count(storage)  # noqa: SLF001
+
+
+def _count_in_storage(address: int) -> int:
+    """For PyTorch 2.6 without CUDA, which has no function for it. There the count follows the vtable's address."""
+    return ctypes.c_uint32.from_address(address + ctypes.sizeof(ctypes.c_void_p)).value
+
+
+_storage_use_count: Callable[[int], int] = getattr(torch._C, "_storage_Use_Count", _count_in_storage)  # noqa: SLF001
 
 
 def _is_sent(tensor: torch.Tensor) -> bool:

@@ -29,7 +29,7 @@ from gathers import NoWholeTensors
 from lightning_package import Callback, ModelCheckpoint, fabric, pl
 
 # The oldest releases that are tested have no FSDP2.
-ModelParallelStrategy = getattr(pl.strategies, "ModelParallelStrategy", None)
+ModelParallelStrategy = pl.strategies.ModelParallelStrategy
 SCHEDULE = "averaged-model:decay=0.75,use_buffers=1"
 BATCHES, ACCUMULATED = 4, 2
 
@@ -146,8 +146,6 @@ STRATEGIES = {
     ),
     "fully_shard_folders": lambda: (Sharded(with_buffers=False), ModelParallelStrategy()),
 }
-if ModelParallelStrategy is None:
-    STRATEGIES = {"ddp": STRATEGIES["ddp"]}
 
 
 class Checked(emad.lightning.EMACallback):

@@ -144,7 +144,6 @@ def check_reading(kind, folder):
 def test_each_way_to_read_a_checkpoint_gives_the_validated_weights(daemon, tmp_path, family):
     library(family)
     kinds = [kind for kind in STRATEGIES if kind.startswith("zero") == (family == "deepspeed")]
-    kinds = kinds if lightning_runs.ModelParallelStrategy else ["ddp"]
     said = run_ranks(daemon, [__file__, str(tmp_path), *kinds], seconds=WAIT_SECONDS * len(kinds))
     assert [line.split()[1] for line in said[0].splitlines() if line.startswith("read ")] == kinds
     if "fsdp_folders" in kinds:  # made into one file, as Lightning's script does it
@@ -547,7 +546,7 @@ if __name__ == "__main__":  # a rank that run_ranks() has started
         warnings.simplefilter("error", emad.ResumeWarning)
         for one in KINDS:
             check_fabric(launched, one, Path(sys.argv[1]), one)
-        for is_distributed in (False, True) if lightning_runs.ModelParallelStrategy else ():
+        for is_distributed in (False, True):
             check_sharded_fabric(Path(sys.argv[1], f"sharded-{is_distributed}"), is_distributed)
     else:
         for one in sys.argv[2:]:

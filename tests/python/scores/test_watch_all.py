@@ -1,5 +1,6 @@
 """watch --all scores each due version with its own weights, or names it as missed. A version's weights are its step."""
 
+import contextlib
 import json
 import os
 import re
@@ -7,6 +8,7 @@ import signal
 import subprocess
 import time
 import warnings
+from typing import ClassVar
 
 import emad
 import numpy as np
@@ -35,6 +37,8 @@ def push(trainer, steps, count=2, offset=0):
 class Watch:
     """emactl watch --all --every 10, held in its first evaluation until finish()."""
 
+    started: ClassVar[list] = []
+
     def __init__(self, emactl, url, name, directory, *more):
         self.directory = directory / f"watch-{time.monotonic_ns()}"
         self.directory.mkdir()
@@ -44,6 +48,7 @@ class Watch:
             [emactl, "--socket", url, *words], cwd=self.directory, stdout=subprocess.PIPE, stderr=subprocess.PIPE,
             text=True, start_new_session=True,
         )  # fmt: skip
+        self.started.append(self)
         wait_until(lambda: (self.directory / "begun").exists() or self.process.poll() is not None, "an evaluation")
 
     def finish(self):
@@ -58,6 +63,14 @@ class Watch:
         os.killpg(self.process.pid, signal.SIGKILL)
         (self.directory / "gate").unlink(missing_ok=True)
         self.process.communicate()
+
+
+@pytest.fixture(autouse=True)
+def no_watch_stays():
+    yield
+    while Watch.started:
+        if (watch := Watch.started.pop()).process.poll() is None:
+            watch.kill()
 
 
 def missed_in(text):
@@ -240,26 +253,47 @@ def test_an_evaluation_over_tcp_may_outlast_the_keepalive(emactl, tmp_path):
         daemon.kill()
 
 
-@pytest.mark.long
-def test_a_slow_disk_holds_up_only_the_update_after_a_due_one_that_cannot_be_written(emactl, tmp_path):
-    library, gate = tmp_path / "write_gate.so", tmp_path / "disk-gate"
+@contextlib.contextmanager
+def gated_disk(emactl, directory, settings=""):
+    """Yields a client, a trainer at step 10, its watch, and a file that holds the daemon's writes up from then on."""
+    library, gate = directory / "write_gate.so", directory / "disk-gate"
     subprocess.run(["cc", "-shared", "-fPIC", SUPPORT / "write_gate.c", "-o", library], check=True)
-    daemon = DaemonProcess(tmp_path)
+    daemon = DaemonProcess(directory, settings)
     daemon.start(under=["env", f"LD_PRELOAD={library}", f"WRITE_GATE={gate}", "ASAN_OPTIONS=verify_asan_link_order=0"])
     try:
         with emad.Client(daemon.url) as client, client.trainer("net", weights(0), profiles=RAW) as trainer:
             push(trainer, range(1, 11))
-            watch = Watch(emactl, daemon.url, "net", tmp_path)
+            watch = Watch(emactl, daemon.url, "net", directory)
             gate.touch()
-            push(trainer, range(11, 31))  # Step 20 is being written meanwhile.
-            trainer.push(31, weights(31))
-            with pytest.raises(emad.TimeoutError):
-                client.view("net", min_step=31, timeout=0.3)
-            gate.unlink()
-            push(trainer, range(32, 51))
-        assert watch.finish() == (own(range(10, 51, 10)), [])
+            yield client, trainer, watch, gate
     finally:
         daemon.kill()
+
+
+@pytest.mark.long
+def test_a_slow_disk_holds_up_only_the_update_after_a_due_one_that_cannot_be_written(emactl, tmp_path):
+    with gated_disk(emactl, tmp_path) as (client, trainer, watch, gate):
+        push(trainer, range(11, 31))  # Step 20 is being written meanwhile.
+        trainer.push(31, weights(31))
+        with pytest.raises(emad.TimeoutError):
+            client.view("net", min_step=31, timeout=0.3)
+        gate.unlink()
+        push(trainer, range(32, 51))
+        trainer.close()
+        assert watch.finish() == (own(range(10, 51, 10)), [])
+
+
+@pytest.mark.long
+def test_a_due_version_does_not_wait_for_a_periodic_checkpoint(emactl, tmp_path):
+    with gated_disk(emactl, tmp_path, "[checkpoint]\ncheckpoint-updates=6\n") as (client, trainer, watch, gate):
+        push(trainer, range(11, 20))
+        wait_until(lambda: gate.stat().st_size, "the checkpoint's first write")
+        push(trainer, [20])
+        gate.unlink()
+        wait_until(lambda: 20 in kept(client, "net"), "the version")
+        assert not any(10 < row["step"] < 20 for row in client.history("net")["generations"])
+        trainer.close()
+        assert watch.finish() == (own([10, 20]), [])
 
 
 def test_closing_the_client_ends_a_watch(daemon, client, name):

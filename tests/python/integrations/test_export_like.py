@@ -192,7 +192,7 @@ def test_a_pipeline_gets_the_average_in_the_trained_components(run, client, name
     parts = torch.nn.ModuleDict({key: getattr(pipeline, key) for key in trained})
     state = averaged(parts if len(trained) > 1 else pipeline.unet, name, client)
     done = run("export", name, "--like", tmp_path / "pipe", "-o", tmp_path / "out")
-    assert (done.returncode, done.stderr) == (0, "")
+    assert done.returncode == 0 and done.stderr.endswith("model: unet/diffusion_pytorch_model.fp16.safetensors\n")
     loaded = type(pipeline).from_pretrained(tmp_path / "out")
     assert_has(loaded.unet, state, "unet." if len(trained) > 1 else "")
     assert_has(loaded.vqvae, *((state, "vqvae.") if len(trained) > 1 else (pipeline.vqvae.state_dict(),)))

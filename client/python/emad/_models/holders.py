@@ -112,7 +112,7 @@ def _count_in_storage(address: int) -> int:
     return ctypes.c_uint32.from_address(address + ctypes.sizeof(ctypes.c_void_p)).value
 
 
-_storage_use_count: Callable[[int], int] = getattr(torch._C, "_storage_Use_Count", _count_in_storage)  # noqa: SLF001
+_storage_use_count = getattr(torch._C, "_storage_Use_Count", _count_in_storage)  # noqa: SLF001
 
 
 def _is_sent(tensor: torch.Tensor) -> bool:

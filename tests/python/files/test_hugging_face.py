@@ -165,7 +165,7 @@ def manual_lines() -> dict[str, str]:
 def test_inference_servers_get_each_average_by_the_manuals_line(engine, emactl, daemon, client, name, tmp_path, kind):
     like, folders = Folder(tmp_path / "like"), tmp_path / "folders"
     folders.mkdir()
-    line = manual_lines()[kind].replace("~/models/Qwen3-0.6B", str(like.path)).replace("run42/net", name)
+    line = manual_lines()[kind].replace("~/models/Qwen3-8B", str(like.path)).replace("run42/net", name)
     port = "30000" if kind == "sglang" else "8000"
     assert f"localhost:{port}/" in line
     line = line.replace(f"localhost:{port}", f"127.0.0.1:{engine.server_port}")
@@ -218,7 +218,7 @@ def test_inference_servers_get_each_average_by_the_manuals_line(engine, emactl, 
 def test_the_guide_s_lines_publish_for_engines(engine, emactl, own_daemon, tmp_path, monkeypatch):
     like = Folder(tmp_path / "like")
     places = {
-        "~/models/Qwen3-0.6B": str(like.path), "models/Qwen3-0.6B": str(like.path), "/shared": f"{tmp_path}/shared",
+        "~/models/Qwen3-8B": str(like.path), "models/Qwen3-8B": str(like.path), "/shared": f"{tmp_path}/shared",
         "/scratch": f"{tmp_path}/scratch", "gpu1:8000": f"127.0.0.1:{engine.server_port}",
     }  # fmt: skip
     texts = [

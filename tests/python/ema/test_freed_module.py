@@ -235,8 +235,9 @@ def test_a_kept_state_dict_follows_in_float32_and_is_a_copy_otherwise(client, ki
     with KINDS[kind].make(model, client=client) as ema:
         train()
         kept = ema.state_dict()
-        before = tensors_in(kept)
+        before, fixed = tensors_in(kept), copy.deepcopy(ema.state_dict())
         train()
+        assert tensors_in(fixed) == before
         assert ema._engine.shadow.mirror.has_memory == (dtype is torch.float32)
         found = tensors_in(kept)
         if dtype is torch.float32:
@@ -365,6 +366,17 @@ def test_without_a_daemon_it_gets_the_last_checkpoint_or_raises(own_daemon, has_
             with pytest.raises(emad.Error):
                 training.shown()
         assert has_weights(training) == has_checkpoint
+        training.ema.close()
+
+
+def test_in_a_variable_it_outlives_the_daemon(own_daemon):
+    with emad.Client(own_daemon.url, timeout=1.0) as client, warnings.catch_warnings():
+        warnings.simplefilter("ignore", emad.DaemonWarning)
+        training = Training("ModelEMA", client=client, name="net").train(4)
+        module = training.ema.ema
+        expected = training.train(4).shown()
+        own_daemon.kill()
+        assert training.shown() == expected and training.ema.ema is module
         training.ema.close()
 
 

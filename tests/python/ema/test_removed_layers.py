@@ -189,6 +189,13 @@ def fuse(module):
     module.body, module.norm = fuse_linear_bn_eval(module.body.eval(), module.norm.eval()), nn.Identity()
 
 
+def test_a_deep_copy_may_be_fused(pair):
+    pair.train(2)
+    fuse(copy.deepcopy(pair.module))
+    pair.train(1)
+    pair.compare()
+
+
 def test_new_fused_layers_last_until_the_next_update(pair):
     pair.train(2)
     fuse(pair.module)

@@ -184,9 +184,9 @@ def test_an_overridden_decay_raises_once_it_differs(client, kind, member, start)
         assert training.shown() == before
 
 
-@pytest.mark.filterwarnings("ignore:emad. ignoring")
 @pytest.mark.parametrize(("kind", "member"), DECAYS.items())
 def test_an_overridden_decay_is_accepted_with_the_same_schedule(client, monkeypatch, kind, member):
+    warnings.filterwarnings("ignore", "emad: ignoring decay")
     monkeypatch.setattr(emad.torch, kind, type("Own", (getattr(emad.torch, kind),), {member: lambda *_: 0.99}))
     Training(kind, client=client, schedule="constant:decay=0.99").train(12).ema.close()
     for options in ({}, {"schedule": "constant:decay=0.98"}):
@@ -233,7 +233,8 @@ def test_ema_pytorch_s_ways_of_loading_work(client, way):
                 **options,
             )
             if way == "meta":
-                ema.to_empty(device="cpu")
+                for weight in ema.to_empty(device="cpu").model.parameters():
+                    weight.data.fill_(torch.nan)  # as new memory may be
             for _ in zoo.steps(ema.model, 5 * way.endswith("layers")):
                 ema.update()
             keys = ema.load_state_dict(copy.deepcopy(saved.state_dict()), strict=not way.endswith("layers"))

@@ -14,10 +14,10 @@ import emad.torch
 import pytest
 import torch
 import torchscript
-from ema_classes import KINDS, Training, plain
+from ema_classes import KINDS, Training, needs_freeing, plain
 from torch import nn
 
-pytestmark = pytest.mark.filterwarnings("error::emad.EmadWarning", "ignore::DeprecationWarning")
+pytestmark = [pytest.mark.filterwarnings("error::emad.EmadWarning", "ignore::DeprecationWarning"), needs_freeing]
 
 MODULES = {"ModelEMA": "ema", "AveragedModel": "module", "ModelEmaV3": "module", "EMA": "ema_model"}
 X = torch.ones(2, 3)

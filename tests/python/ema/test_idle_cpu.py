@@ -37,6 +37,7 @@ def test_only_an_idle_cpu_copies_in_the_background_and_the_values_are_the_same(c
 def test_beside_an_accelerator_the_copy_stays_in_the_background(client, monkeypatch):
     leave_idle(monkeypatch, 0)
     monkeypatch.setattr("torch.cuda.is_initialized", lambda: True)
+    monkeypatch.setattr("torch.cuda.is_current_stream_capturing", lambda: False)
     with copies_overlap():
         Training("ModelEMA", client=client).train(STEPS).ema.close()
 

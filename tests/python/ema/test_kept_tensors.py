@@ -12,6 +12,7 @@ from typing import Any
 import emad.torch
 import pytest
 import torch
+from ema_classes import needs_freeing
 import torchscript
 from torch import nn
 from torch.optim import swa_utils
@@ -118,6 +119,7 @@ def test_a_state_dict_can_be_taken_inside_a_transform(pair: Pair) -> None:
     torch.testing.assert_close(gradient(pair.ours), gradient(pair.theirs))
 
 
+@needs_freeing
 def test_updates_are_cheap_again_once_the_alias_is_gone(pair: Pair) -> None:
     kept = pair.ours.module[0].weight.data
     pair.train()

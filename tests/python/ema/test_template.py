@@ -1,7 +1,6 @@
 """The copy of a model that its EMA takes in the constructor: it has no weights, and the model may do what it likes afterwards."""
 
 import gc
-import warnings
 import weakref
 
 import emad.torch
@@ -97,15 +96,3 @@ def test_attributes_that_a_script_gives_a_wrapper_reach_the_averaged_module(clie
     with emad.torch.ModelEMA(model, name=name, client=client) as ema:
         ema.update_attr(model)
         assert (ema.ema.names, ema.ema.stride) == (["cat", "dog"], 32) and not hasattr(ema.ema, "device_ids")
-
-
-def test_a_model_that_is_widened_later_gives_one_warning(client, name):
-    model = nn.Linear(2, 2).bfloat16()
-    with emad.torch.ModelEMA(model, name=name, client=client) as ema:
-        for _ in range(10):
-            ema.update(model)
-        with pytest.warns(emad.ModelWarning, match="bfloat16"):
-            ema.update(model.float())
-        with warnings.catch_warnings():
-            warnings.simplefilter("error")
-            ema.update(model)

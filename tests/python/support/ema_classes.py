@@ -5,7 +5,11 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import emad.torch
+import pytest
 import torch
+from emad._models.holders import CAN_COUNT
+
+needs_freeing = pytest.mark.skipif(not CAN_COUNT, reason="with this PyTorch the averaged module is never freed")
 
 
 class Kind(NamedTuple):

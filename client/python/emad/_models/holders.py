@@ -6,7 +6,6 @@ The tests can err only towards "held", which costs time and memory but gives no 
 from __future__ import annotations
 
 import collections
-import ctypes
 import functools
 import gc
 import math
@@ -19,12 +18,12 @@ import torch
 from torch.multiprocessing import reductions
 
 _OBJECTS_MAX = 200_000  # References from the objects beyond these count as the script's.
+CAN_COUNT = hasattr(torch._C, "_storage_Use_Count")  # noqa: SLF001
+"""PyTorch 2.6's build for CPUs cannot tell who uses a storage, so there the module is never freed."""
 
 
 class Opaque:
     """find_holder() does not look into such an object. The script holds its EMA, but gets the module only by asking."""
-
-    __slots__ = ()
 
 
 _NOT_ENTERED = type, types.ModuleType, Opaque
@@ -47,6 +46,8 @@ def find_holder(owners: list[Any], parts: list[Any], tensors: list[torch.Tensor]
 
     `tensors` are distinct. Neither the caller's variables nor anything else may refer to the items of these lists.
     """
+    if not CAN_COUNT:
+        return Holder(int)
     if path := _held_among([*owners, parts, tensors], set(map(id, parts))):
         return Holder(lambda: sum(map(_count, path)))
     # C++ code may have a tensor, as autograd and TorchScript do. PyTorch counts that only in private.
@@ -104,15 +105,7 @@ def _count(one: object) -> int:
 def _users_of(tensor: torch.Tensor) -> int:
     """The number of tensors, arrays and variables that have the tensor's memory, plus a constant."""
     storage = tensor.untyped_storage()
-    return int(_storage_use_count(storage._cdata)) + _count(storage)  # noqa: SLF001
-
-
-def _count_in_storage(address: int) -> int:
-    """For PyTorch 2.6 without CUDA, which has no function for it. There the count follows the vtable's address."""
-    return ctypes.c_uint32.from_address(address + ctypes.sizeof(ctypes.c_void_p)).value
-
-
-_storage_use_count = getattr(torch._C, "_storage_Use_Count", _count_in_storage)  # noqa: SLF001
+    return int(torch._C._storage_Use_Count(storage._cdata)) + _count(storage)  # noqa: SLF001
 
 
 def _is_sent(tensor: torch.Tensor) -> bool:

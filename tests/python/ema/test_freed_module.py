@@ -246,6 +246,22 @@ def test_a_kept_state_dict_follows_in_float32_and_is_a_copy_otherwise(client, ki
             assert found == before or {**found, "n_averaged": 4} == before
 
 
+@pytest.mark.parametrize("kind", KINDS)
+def test_it_may_be_exchanged_with_the_model_s_weights_through_data(make, kind):
+    def exchange():
+        for weight, average in zip(training.model.parameters(), training.kind.shown(training.ema)):
+            weight.data, average.data = average.data, weight.data
+
+    training, unread = make(kind).train(4), make(kind).train(4)
+    for _ in range(2):
+        exchange()
+        assert plain(list(training.model.parameters())) == unread.shown()
+        training.model[0](X)
+        exchange()
+        assert training.train(3).shown() == unread.train(3).shown()
+    assert plain(training.model.state_dict()) == plain(unread.model.state_dict())
+
+
 @pytest.mark.parametrize("kind", ["ExponentialMovingAverage", "EMAModel"])
 def test_a_load_leaves_a_kept_list_alone_as_in_the_originals(make, kind):
     training = make(kind)

@@ -25,6 +25,12 @@ class _Tensors(list[torch.Tensor]):
 def shadow_list(engine: Engine, names: Callable[[], Sequence[str]]) -> list[torch.Tensor]:
     """Scripts often read `ema.shadow_params[i]` in a loop, which must not rebuild the list for every parameter."""
     averaged = engine.averaged
+
+    def make() -> _Tensors:
+        # Not detach(), because an assignment to the .data of an alias would be lost.
+        tensors = {place.state_name: place.raw() for place in averaged.places()}
+        return _Tensors(tensors[name] for name in names())
+
     with engine.lock:
         averaged.current(is_quick=engine.is_first_run or not engine.is_pending)
-        return averaged.cached("list", lambda: _Tensors(map(averaged.tensors().__getitem__, names())))
+        return averaged.cached("list", make)

@@ -6,7 +6,7 @@ import emad.torch
 import pytest
 import torch
 import torch.distributed.checkpoint as dcp
-from ema_classes import Training
+from ema_classes import Training, plain
 
 pytestmark = pytest.mark.filterwarnings("ignore:emad. ignoring")
 
@@ -81,6 +81,20 @@ def test_an_ema_may_start_from_the_model_s_own_weights(client, kind, is_held, is
         for is_model in (is_model_first, not is_model_first):
             (training.model if is_model else WAYS[kind][0](ema)).load_state_dict(weights)
         training.train(2)
+
+
+@pytest.mark.parametrize("later_steps", [0, 3])
+@pytest.mark.parametrize("is_held", [False, True])
+@pytest.mark.parametrize("kind", WAYS)
+def test_the_model_may_be_copied_into_it_during_a_warm_up(client, kind, is_held, later_steps):
+    with (training := job(kind, client, **DEBIASED)).ema as ema:
+        _held = WAYS[kind][0](ema) if is_held else None
+        for _ in range(5):
+            training.step()
+            WAYS[kind][0](ema).load_state_dict(training.model.state_dict())
+        for _ in range(later_steps):
+            training.step()
+        assert training.train(1).shown() == plain(list(training.model.parameters()))
 
 
 def test_a_constant_decay_needs_no_count(client):

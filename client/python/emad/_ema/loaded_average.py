@@ -13,6 +13,7 @@ import torch
 from .._device.pieces import to_cpu
 from .._errors import ScheduleError
 from .._models import resemblance
+from .._models.modules import Place, canonical_name
 from .._tensors import local_part
 from .schedules import KeptShares
 from .session import Session
@@ -38,6 +39,7 @@ class LoadedAverage:
         self._loaded: Samples | None = None  # Values that have come without a count.
         self._is_state = self._has_count = False
         self._weights: list[Samples] = []  # The model's, at the load and before its first step.
+        self._copied: list[Samples] = []  # The last ones that the script has copied into the averaged module.
 
     def on_values(self, profiles: Mapping[str, Mapping[str, Any]], is_state: bool) -> None:
         """Takes a state without a count, or else what the script has written to all of the averaged module."""
@@ -50,8 +52,14 @@ class LoadedAverage:
     def on_count(self) -> None:
         self._has_count, self._loaded = True, None
 
-    def before_first_step(self) -> None:
-        self._weights.append(self._sample_weights())
+    def before_step(self, is_first: bool, written: list[Place]) -> None:
+        """`written` are tensors of the averaged module whose new values on_values() gets only after the step."""
+        if is_first and self.is_open:
+            self._weights.append(self._sample_weights())
+        elif written:
+            weights, own = self._sample_weights(), {canonical_name(one.name): one.table[one.key] for one in written}
+            if _are_same({name: _sample(own[name]) for name in weights if name in own}, weights):
+                self._copied = [weights]
 
     @property
     def is_open(self) -> bool:
@@ -61,7 +69,7 @@ class LoadedAverage:
     def check(self) -> None:
         """Call it before the first update, when it is decided which run the job continues."""
         session, loaded = self._session, self._loaded or {}
-        count, weights = session.record.count, [*self._weights, self._sample_weights()]
+        count, weights = session.record.count, [*self._weights, *self._copied, self._sample_weights()]
         is_discarded = (
             count.updates == count.uncounted and KeptShares().of(session.record.specification, 0, 1) < _KEPT_MIN
         )

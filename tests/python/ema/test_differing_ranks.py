@@ -135,6 +135,17 @@ def ranks_that_part_later(rank):
     job.close()
 
 
+def equal_ranks_that_clip_after_the_update():
+    job = Job("ModelEmaV3", Net(), name="clipped").train(12)
+    for weight in job.net.parameters():
+        job.train(2)
+        dist.barrier()
+        job.ema.flush()
+        weight.data.mul_(0.9)
+        job.check_module()
+    job.close()
+
+
 def an_ensemble(rank):
     job = Job("ModelEmaV3", Net(seed=rank), is_wrapped=False, name="ensemble")
     if rank:
@@ -180,6 +191,7 @@ if __name__ == "__main__":
             random_scripts(range(12, 72))
         case "late":
             ranks_that_part_later(dist.get_rank())
+            equal_ranks_that_clip_after_the_update()
         case "start":
             an_ensemble(dist.get_rank())
             an_average_without_its_count()

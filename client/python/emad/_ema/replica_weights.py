@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from typing import Any
 
 import torch
@@ -18,7 +18,6 @@ from .._errors import Error, ManifestError
 from .._group.copies import is_replicated
 from .._models.loading import is_plain
 from .._models.modules import Place, Places, canonical_name, data_parallel_group, unwrap
-from .._models.optimizers import call_before_steps_of_any, weakly
 from .._models.samples import checksums
 from .._tensors import describe
 from .session import Session
@@ -26,7 +25,6 @@ from .session import Session
 _UPDATES_MIN, _UPDATES_MAX = 3, 10  # More than the minimum are compared while the learning rate is 0.
 _FIRST_SECONDS, _LATER_SECONDS = 60.0, 10.0  # A script may let the writer update only after this rank.
 _NORM_TOLERANCE = 1e-5  # The daemon sums the squares in float32.
-_SAMPLE_VALUES = 64
 _CHECK_PERIOD = 16  # A module that is read at each step is checked once in so many updates.
 
 OWN_NAMES = "give each rank's EMA its own name=, such as f'run42/net-{rank}'"
@@ -39,9 +37,7 @@ class ReplicaWeights:
         self._places: dict[str, Place] = {}
         self._sums: dict[str, int] = {}  # Those of the last update.
         self._is_trained = False  # Whether the weights have changed between two updates.
-        self._loose: set[str] = set()  # The parameters that change between an update and the next optimizer step.
-        self._hooks: list[Callable[[], None]] = []
-        self._pushed: tuple[int, list[int], torch.Tensor] | None = None  # The step, version counters, and a sample.
+        self._pushed: tuple[int, dict[str, torch.Tensor]] | None = None  # The step, and the norms then.
         self._read_at = self._checked_at = -_CHECK_PERIOD
         self.parted = ""
         """The name of a parameter that differs, and whose EMA this rank does not have."""
@@ -60,10 +56,6 @@ class ReplicaWeights:
         theirs = replicas.exchange_sums(topic, self._sums, seconds)
         is_enough = call + 1 >= (_UPDATES_MIN if self._is_trained else _UPDATES_MAX)
         self._is_early = theirs is not None and not is_enough
-        if session.topology.follows and not (before or self._hooks):
-            self._hooks = call_before_steps_of_any(weakly(self._tensors), weakly(self._before_step))
-        while self._hooks and not self._is_early:
-            self._hooks.pop()()
         differing = {name for name, total in (theirs or {}).items() if self._sums.get(name, total) != total}
         if not was_trained and self._is_other_model(differing, target):
             self._is_early = False
@@ -76,10 +68,7 @@ class ReplicaWeights:
 
     def on_push(self) -> None:
         """Notes enough to tell later whether the model still has the weights of this update."""
-        tensors = self._tensors()
-        if (trained := next((one for one in reversed(tensors) if one.requires_grad), None)) is not None:
-            versions = [one._version for one in tensors]  # noqa: SLF001
-            self._pushed = self._session.record.pushed_step, versions, _sample_of(trained).clone()
+        self._pushed = self._session.record.pushed_step, self._norms()
 
     def check(self, own: Collection[str]) -> None:
         """Raises if a parameter other than `own` is known to differ. Call it when the averaged module is read."""
@@ -99,14 +88,23 @@ class ReplicaWeights:
         """Returns the parameters that still have the values of the last push."""
         if self._pushed is None or self._pushed[0] != self._session.record.pushed_step:
             return {}
-        (_, versions, sample), tensors = self._pushed, self._tensors()
-        # The sample shows writes to all weights that PyTorch does not count, such as those of a fused optimizer.
-        trained = next((one for one in reversed(tensors) if one.requires_grad), None)
-        if len(tensors) != len(self._places) or trained is None or _sample_of(trained).tolist() != sample.tolist():
-            return {}
-        rows = zip(self._places, tensors, versions)
-        same = ((name, one) for name, one, version in rows if one._version == version)  # noqa: SLF001
-        return {name: one.detach() for name, one in same if name not in self._loose}
+        before, now = self._pushed[1], self._norms()
+        same = (name for name in now if name in before and now[name].item() == before[name].item())
+        return {name: self._places[name].table[self._places[name].key].detach() for name in same}
+
+    def _norms(self) -> dict[str, torch.Tensor]:
+        """Unlike version counters they show writes through .data. They take less time than the writer's snapshot."""
+        groups: dict[torch.dtype, dict[str, torch.Tensor]] = {}
+        for name, place in self._places.items():
+            if place.found() is not None:
+                tensor = place.table[place.key]
+                groups.setdefault(tensor.dtype, {})[name] = tensor
+        norms: dict[str, torch.Tensor] = {}
+        with torch.no_grad():
+            for dtype, group in groups.items():
+                wide = torch.promote_types(dtype, torch.float32)
+                norms.update(zip(group, torch._foreach_norm([*group.values()], dtype=wide)))  # noqa: SLF001
+        return norms
 
     def _find_parted(self, weights: dict[str, torch.Tensor]) -> str:
         shown: dict[str, Any] = {}
@@ -116,7 +114,7 @@ class ReplicaWeights:
         for row in rows:
             weight = weights.get(row["name"])
             if weight is not None and row.get("norm") is not None and describe("", weight)[0] == row["dtype"]:
-                parts = weight.flatten().split(1 << 22)  # A float64 copy of a whole tensor would be large.
+                parts = torch.split(weight.flatten(), 1 << 22)  # A float64 copy of a whole tensor would be large.
                 norm = math.hypot(*(float(torch.linalg.vector_norm(one, dtype=torch.float64)) for one in parts))
                 if math.isfinite(norm) and not math.isclose(norm, row["norm"], rel_tol=_NORM_TOLERANCE, abs_tol=1e-15):
                     return str(row["name"])
@@ -139,15 +137,8 @@ class ReplicaWeights:
         tensors = self._tensors()
         return dict(zip(self._places, checksums(tensors).tolist())) if len(tensors) == len(self._places) > 0 else {}
 
-    def _before_step(self, _optimizers: object) -> None:
-        self._loose.update(name for name, total in self._checksums().items() if self._sums.get(name) != total)
-
 
 def _is_compared(place: Place) -> bool:
     tensor: Any = None if place.is_buffer else place.found()
     is_float = is_plain(tensor) and tensor.is_floating_point() and tensor.element_size() > 1
     return is_float and not (tensor.is_meta or tensor.is_inference())
-
-
-def _sample_of(tensor: torch.Tensor) -> torch.Tensor:
-    return tensor.detach().as_strided((min(tensor.numel(), _SAMPLE_VALUES) * tensor.is_contiguous(),), (1,))

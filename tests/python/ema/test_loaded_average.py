@@ -97,6 +97,19 @@ def test_the_model_may_be_copied_into_it_during_a_warm_up(client, kind, is_held,
         assert training.train(1).shown() == plain(list(training.model.parameters()))
 
 
+@pytest.mark.filterwarnings("ignore:.*the EMA was never updated")
+@pytest.mark.parametrize("kind", WAYS)
+def test_a_checkpoint_from_before_the_first_update_needs_no_count(client, kind):
+    with (first := job(kind, client, **DEBIASED)).ema as ema:
+        for _ in range(3):
+            first.step()
+        average = copy.deepcopy(WAYS[kind][0](ema).state_dict())
+    with (second := job(kind, client, **DEBIASED)).ema as ema:
+        second.model.load_state_dict(first.model.state_dict())
+        WAYS[kind][0](ema).load_state_dict(average)
+        assert second.train(1).shown() == plain(list(second.model.parameters()))
+
+
 def test_a_constant_decay_needs_no_count(client):
     weights, average = checkpoint("ModelEmaV3", client, lambda ema: ema.module)
     with (second := job("ModelEmaV3", client)).ema as ema:

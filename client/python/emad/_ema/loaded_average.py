@@ -5,7 +5,7 @@ YOLO and timm give the count after the load, so this is decided only when the up
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import torch
@@ -38,7 +38,7 @@ class LoadedAverage:
         self._session = session
         self._loaded: Samples | None = None  # Values that have come without a count.
         self._is_state = self._has_count = False
-        self._weights: list[Samples] = []  # The model's, at the load and before its first step.
+        self._weights: list[Samples] = []  # The model's, at the start, at the load and before its first step.
         self._copied: list[Samples] = []  # The last ones that the script has copied into the averaged module.
 
     def on_values(self, profiles: Mapping[str, Mapping[str, Any]], is_state: bool) -> None:
@@ -49,6 +49,11 @@ class LoadedAverage:
             self._loaded = {name: _sample(values[name]) for name in weights if name in values}
             self._is_state = is_state
 
+    def on_new_module(self, places: list[Place]) -> None:
+        """A checkpoint from before the averaging began has these values again, as with SWA before its first epoch."""
+        if self._session.is_open and not (self._has_count or self.is_open):
+            self._weights.append(_samples_of(places, self._sample_weights()))
+
     def on_count(self) -> None:
         self._has_count, self._loaded = True, None
 
@@ -57,8 +62,8 @@ class LoadedAverage:
         if is_first and self.is_open:
             self._weights.append(self._sample_weights())
         elif written:
-            weights, own = self._sample_weights(), {canonical_name(one.name): one.table[one.key] for one in written}
-            if _are_same({name: _sample(own[name]) for name in weights if name in own}, weights):
+            weights = self._sample_weights()
+            if _are_same(_samples_of(written, weights), weights):
                 self._copied = [weights]
 
     @property
@@ -91,6 +96,11 @@ class LoadedAverage:
         return {name: _sample(tensors[name]) for name in resemblance.choose(tensors)}
 
 
+def _samples_of(places: list[Place], names: Iterable[str]) -> Samples:
+    tensors = {canonical_name(place.name): place.table[place.key] for place in places}
+    return {name: _sample(tensors[name]) for name in names if name in tensors and not tensors[name].is_meta}
+
+
 def _sample(tensor: Any) -> torch.Tensor:
     own = local_part(torch.as_tensor(tensor)).detach()
     rows = own[: _SAMPLE_VALUES // max(1, own[0].numel()) + 1] if own.dim() and len(own) else own
@@ -99,4 +109,4 @@ def _sample(tensor: Any) -> torch.Tensor:
 
 def _are_same(loaded: Samples, weights: Samples) -> bool:
     pairs = [(weights[name], one, one.dtype) for name, one in loaded.items() if name in weights]
-    return resemblance.likeness(pairs) != "other"
+    return bool(pairs) and resemblance.likeness(pairs) != "other"

@@ -12,8 +12,8 @@ from typing import Any
 import emad.torch
 import pytest
 import torch
-from ema_classes import needs_freeing
 import torchscript
+from ema_classes import needs_freeing
 from torch import nn
 from torch.optim import swa_utils
 

@@ -51,6 +51,16 @@ def test_runs_and_their_exports_merge_only_with_one_scale(run, train, tmp_path):
     assert run("export", runs[0], "--like", tmp_path / "3", "-o", tmp_path / "out").returncode == USAGE
 
 
+@pytest.mark.parametrize(("kind", "update"), [("EMAModel", "step"), ("ExponentialMovingAverage", "update")])
+def test_the_classes_with_a_list_record_the_scale_of_their_module(run, daemon, name, kind, update):
+    runs = [f"{name}-{seed}" for seed in range(3)]
+    for seed, alpha in enumerate((8, 8, 16)):
+        model = adapted(seed, alpha)
+        with getattr(emad.torch, kind)(model.parameters(), 0.9, module=model, name=runs[seed], url=daemon.url) as ema:
+            getattr(ema, update)(model.parameters())
+    assert [run("merge", *runs[:count], "-n").returncode for count in (2, 3)] == [0, DATA]
+
+
 @pytest.mark.parametrize(("alpha", "status"), [(8, 0), (16, DATA)])
 def test_runs_without_a_record_are_merged_through_their_adapters(run, train, tmp_path, alpha, status):
     runs = train(1, None, 8), train(2, None, alpha)

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 
 from .._base.own_names import NAMES
-from .._base.safetensors import LACKS
+from .._base.safetensors import LACKS, LORA
 from .._device import upload
 from .._errors import ManifestError
 from .._models.modules import (
@@ -96,7 +96,8 @@ class ParameterSource(WeightSource):
         self.adopt(lambda: None)
 
     def attributes(self) -> dict[str, Any]:
-        return {key: value for key, value in {LACKS: self.lacks, NAMES: self.own_names}.items() if value}
+        found = {LACKS: self.lacks, NAMES: self.own_names, LORA: self.lora}
+        return {key: value for key, value in found.items() if value}
 
     @contextlib.contextmanager
     def holding(self, parameters: Sequence[torch.Tensor]) -> Iterator[None]:

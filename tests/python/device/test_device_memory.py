@@ -34,6 +34,7 @@ def unit(monkeypatch):
     """The bytes that stand for one MiB."""
     for module, limit in ((pieces, "PIECE_BYTES"), (choices, "_FULL_BYTES_MAX"), (choices, "_PASSING_BYTES")):
         monkeypatch.setattr(module, limit, getattr(module, limit) // 128)
+    monkeypatch.setattr("emad._ema.stepper._BATCH_VALUES", (1 << 22) // 128)
     return MIB // 128
 
 

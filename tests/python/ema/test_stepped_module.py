@@ -95,6 +95,15 @@ def test_every_class_is_updated_in_place_and_gets_the_same_ema(client, fills, ki
         assert plain(kept) == unread.shown()
 
 
+def test_large_tensors_are_updated_in_pieces(client, monkeypatch):
+    monkeypatch.setattr("emad._ema.stepper._BATCH_VALUES", 7)
+    training = Training("ModelEMA", client=client)
+    with training.ema as ema:
+        module = ema.ema
+        assert training.train(5).ema._engine.shadow.mirror.is_stepped
+        assert plain(module.state_dict()) == plain(dict(served(client, ema)))
+
+
 def test_a_float32_module_of_a_bfloat16_model_is_updated_in_place(client, fills):
     model = nn.Linear(9, 9).bfloat16()
     with emad.torch.ModelEmaV3(model, 0.9, dtype=torch.float32, client=client) as ema:

@@ -33,6 +33,8 @@ _lerp_, _copy_ = torch._foreach_lerp_, torch._foreach_copy_  # noqa: SLF001
 
 def _average(form: bytes, old: Tensors, new: Tensors, decay: float) -> None:
     """Makes the operations of a form in proto/SCHEDULES.md, so that each is rounded as in the daemon."""
+    if (new[0].dtype, new[0].device) != (old[0].dtype, old[0].device):
+        new = [one.to(old[0].device, old[0].dtype) for one in new]
     match form:
         case b"fused":
             _lerp_(old, new, 1 - decay)
@@ -121,13 +123,15 @@ class Stepper:
                 action = actions[id(example)]
                 if action.action == b"noop":
                     continue
-                new, first = [table[key] for table, key in zip(tables, keys)], old[0]
+                new = [table[key] for table, key in zip(tables, keys)]
                 if action.action == b"copy":
                     _copy_(old, new)
-                    continue
-                if (new[0].dtype, new[0].device) != (first.dtype, first.device):
-                    new = [one.to(first.device, first.dtype) for one in new]
-                _average(action.form, old, new, action.decay)
+                elif old[0].numel() <= _BATCH_VALUES:
+                    _average(action.form, old, new, action.decay)
+                else:
+                    rows = max(1, _BATCH_VALUES * len(old[0]) // old[0].numel())
+                    for piece, weights in zip(torch.split(old[0], rows), torch.split(new[0], rows)):
+                        _average(action.form, [piece], [weights], action.decay)
         if not mirror.is_filling or self._start != self._start_of(mirror):  # A signal handler has filled the module.
             mirror.is_filling = True
             mirror.forget()

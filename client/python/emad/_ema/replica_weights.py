@@ -38,6 +38,7 @@ class ReplicaWeights:
         self._sums: dict[str, int] = {}  # Those of the last update.
         self._is_trained = False  # Whether the weights have changed between two updates.
         self._pushed: tuple[int, dict[str, torch.Tensor]] | None = None  # The step, and the norms then.
+        self._last_step = 0
         self._read_at = self._checked_at = -_CHECK_PERIOD
         self.parted = ""
         """The name of a parameter that differs, and whose EMA this rank does not have."""
@@ -68,7 +69,10 @@ class ReplicaWeights:
 
     def on_push(self) -> None:
         """Notes enough to tell later whether the model still has the weights of this update."""
-        self._pushed = self._session.record.pushed_step, self._norms()
+        step = self._session.record.pushed_step
+        # If a step is repeated, the daemon may still have the norms of its first time.
+        self._pushed = (step, self._norms()) if step > self._last_step else None
+        self._last_step = max(step, self._last_step)
 
     def check(self, own: Collection[str]) -> None:
         """Raises if a parameter other than `own` is known to differ. Call it when the averaged module is read."""

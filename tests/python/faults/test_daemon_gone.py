@@ -38,9 +38,12 @@ def test_a_state_and_a_validation_get_the_newest_ema_within_reach(own_daemon, cl
     job, twin = Training(kind, name=name, client=client).train(2), Training(kind, client=client).train(4)
     wanted, shown = of_ema(twin.saved()), twin.shown()
     twin.ema.close()
-    for is_checkpoint in (newest != "checkpoint", newest == "checkpoint"):
-        job.ema.flush()
-        client.checkpoint(name) if is_checkpoint else job.shown()
+    job.ema.flush()
+    client.checkpoint(name)
+    _held = job.kind.shown(job.ema) if newest == "module" else job.shown()
+    job.train(2).ema.flush()
+    if newest == "checkpoint":
+        client.checkpoint(name)
         job.train(2).ema.flush()
     own_daemon.kill()
     with pytest.warns(emad.DaemonWarning, match="state_dict has the EMA of step 4"):

@@ -228,7 +228,7 @@ def test_the_versions_that_the_guide_names_are_those_of_the_tests():
     rows = re.findall(r"`([\w-]+)` (\d[\d.]*\d)", (ROOT / "tests/README.md").read_text())
     assert len(rows) > 10
     assert [row for row in rows if "==".join(row) not in setup] == []
-    (engine,) = re.findall(r"real ModelExpress ([\d.]*\d)", (ROOT / "client/docs/serving.md").read_text())
+    (engine,) = re.findall(r"ModelExpress ([\d.]*\d)", (ROOT / "client/docs/serving.md").read_text())
     assert f"modelexpress=={engine}" in setup
 
 

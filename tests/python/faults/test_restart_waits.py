@@ -57,11 +57,11 @@ def job(service, tmp_path):
     with warnings.catch_warnings(), emad.Client(service.url) as client:
         warnings.simplefilter("ignore", emad.DaemonWarning)
         with emad.torch.ModelEMA(model, client=client, **options) as ema:
-            kept = ema.ema
+            ema.ema.eval()
             for value in (1, 2, 3):
                 update(value)
             ema.flush()
-            yield types.SimpleNamespace(model=model, ema=ema, kept=kept, client=client, update=update, path=tmp_path)
+            yield types.SimpleNamespace(model=model, ema=ema, client=client, update=update, path=tmp_path)
 
 
 def swapped(job):
@@ -79,7 +79,6 @@ READS = {
     "state": lambda job: job.ema.state_dict()["ema"]["weight"].item(),
     "swap": swapped,
     "module": lambda job: job.ema.ema.weight.item(),
-    "kept module": lambda job: job.kept.weight.item(),
     "save": lambda job: job.ema.save(job.path / "ema.safetensors").step,
     "score": scored,
     "view": lambda job: job.client.view("net").step,

@@ -48,8 +48,8 @@ def test_a_killed_daemon_is_one_warning_and_averaging_resumes(own_daemon, name, 
             assert time.monotonic() - began < 20 + 10 * normal  # it would be 200 if each update waited
         ours = [str(warning.message) for warning in caught if "emad" in str(warning.message)]
         assert len(ours) == 1 and "training continues" in ours[0]
-        with pytest.warns(emad.DaemonWarning, match="gets the EMA of step 5"):
-            assert ema.ema.head.weight.shape == (4, 8)
+        with pytest.raises(emad.AwayError):  # The module has been freed, and there is no checkpoint.
+            ema.ema.eval()
 
         own_daemon.start()
         with warnings.catch_warnings(record=True) as caught:

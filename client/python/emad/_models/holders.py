@@ -88,7 +88,7 @@ def _below(owners: Sequence[object]) -> tuple[list[object], collections.Counter[
     inside, closed, level = collections.Counter[int](), set(map(id, owners)), list(owners)
     while level and len(found) <= _OBJECTS_MAX:
         for function in (one for one in level if type(one) is types.FunctionType):
-            closed.update((id(function.__globals__), id(function.__builtins__)))
+            closed.update((id(function.__globals__), id(getattr(function, "__builtins__", None))))
         tracked = filter(gc.is_tracked, gc.get_referents(*level))
         referents = [one for one in tracked if not issubclass(type(one), _NOT_ENTERED)]
         inside.update(map(id, referents))

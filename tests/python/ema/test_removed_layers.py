@@ -5,8 +5,7 @@ import copy
 import emad
 import pytest
 import torch
-from ema_classes import KINDS
-from emad._models.holders import CAN_COUNT
+from ema_classes import CAN_COUNT, KINDS
 from torch import nn
 from torch.nn.utils.fusion import fuse_linear_bn_eval
 

@@ -8,8 +8,7 @@ import emad.torch
 import peers
 import pytest
 import torch
-from ema_classes import KINDS, Training, needs_freeing, plain
-from emad._models.holders import CAN_COUNT
+from ema_classes import CAN_COUNT, KINDS, Training, needs_freeing, plain
 from ranks import need_gloo, run_ranks
 from torch import nn
 

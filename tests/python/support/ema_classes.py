@@ -7,8 +7,9 @@ from typing import Any, NamedTuple
 import emad.torch
 import pytest
 import torch
-from emad._models.holders import CAN_COUNT
 
+# Not from emad, because released trees run this file too.
+CAN_COUNT = hasattr(torch._C, "_storage_Use_Count")
 needs_freeing = pytest.mark.skipif(not CAN_COUNT, reason="with this PyTorch the averaged module is never freed")
 
 

@@ -321,9 +321,9 @@ class View(Mapping):
 
         Args:
             scores: Numbers by their names, which may be any printable text of up to 128 bytes.
-            lower: Whether lower is better, for all these metrics or by name: {"crps": True}. The run remembers it. Without it emad
-                goes by a plain, well-known name, such as val_loss or mAP. Of any other metric it keeps the lowest and
-                the highest version, which best="NAME=min" and "NAME=max" read.
+            lower: Whether lower is better, for all these metrics or by name: {"crps": True}. The run remembers it.
+                Without it emad goes by a plain, well-known name, such as val_loss or mAP. Of any other metric it keeps
+                the lowest and the highest version, which best="NAME=min" and "NAME=max" read.
             **named: More metrics.
 
         Raises:

@@ -17,17 +17,11 @@ class EmadWarning(RuntimeWarning):
 class ResumeWarning(EmadWarning):
     """A resume is not exact, or emad had to guess which run the weights belong to.
 
-    If a job loads no EMA state and passes no ``resume=``, emad looks at its optimizer and compares its weights with the
-    runs stored under its name, at the first update or read:
+    A job that loads no EMA state and passes no ``resume=`` may resume by name, at its first update or read. The guide
+    to resuming has the rules, and these are the rare cases:
 
-    - Without a loaded optimizer a new EMA starts, also from the weights of a run. An optimizer without state, such as
-      plain SGD, counts as loaded only if it was given as ``optimizer=`` before its ``load_state_dict()``.
-    - If the weights are from an earlier step of a run, the EMA resumes from the last stored version at or before that
-      step. If there is none, a new EMA starts. So it does if they match no step, unless ``updates=`` gives the step.
     - With weights that resemble an imported run, the EMA resumes.
     - If the model has different layers, a new EMA starts, or emad raises an error if the optimizer was loaded.
-    - If an optimizer that has stepped is loaded after the constructor, and there is no EMA to resume, the new EMA
-      starts from the loaded weights instead of the constructor's.
     - A job that does not train reads the stored EMA if it has the run's latest weights. Otherwise it reads its own
       weights, with this warning, and its scores are not stored.
 
@@ -35,11 +29,9 @@ class ResumeWarning(EmadWarning):
     loads a state, saves or scores the stored run, because one rank alone cannot tell whose weights those are.
 
     If the name already has a run, emad keeps a copy of the model's initial weights in host memory (one per node under
-    DDP) until the job updates the EMA, loads a state, or reads the stored version that matches its weights. With
-    PyTorch 2 you may step the optimizer before a load, as ``get_state_dict()`` does, as long as you do not update the
-    EMA. A job that dies during a load leaves the run as it is on disk; steps and scores that a failing disk has not
-    stored may be lost. On a full disk, ``resume="never"`` takes the name of a run that is only on disk at the first
-    update or load, and not in the constructor.
+    DDP) until the job updates the EMA, loads a state, or reads the stored version that matches its weights. You may
+    step the optimizer before a load, as ``get_state_dict()`` does, as long as you do not update the EMA. A job that
+    dies during a load leaves the run as it is on disk; steps and scores that a failing disk has not stored may be lost.
     """
 
 

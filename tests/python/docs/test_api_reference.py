@@ -14,7 +14,7 @@ from warm_python import warm_python
 
 
 def names_in(page):
-    return set(re.findall(r"^#{3,4} (emad\S+)$", page, re.M))
+    return set(re.findall(r"^(?:#{3,4} |- `)(emad[\w.]+)", page, re.M))
 
 
 def test_every_public_name_has_an_entry():

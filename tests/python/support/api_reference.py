@@ -22,6 +22,10 @@ FRAMEWORKS = {
     "transformers.trainer_utils": ["get_last_checkpoint"],
 }  # fmt: skip
 OPTIONS = "Keyword options"
+EXCEPTIONS = """### Errors and warnings
+
+The errors derive from `emad.Error`, and the warnings from `emad.EmadWarning`. Further base classes are in parentheses.
+"""
 WIDTH = 120
 
 
@@ -87,6 +91,11 @@ def shared_options():
     return textwrap.dedent(Options.__doc__.partition("\n\n")[2]).strip()
 
 
+def without_options(docstring):
+    names = "|".join(re.findall(r"^    (\w+): ", shared_options(), re.M))
+    return re.sub(rf"^    ({names}): .*\n(?: {{8}}.*\n)*", "", docstring, flags=re.M)
+
+
 def fields_of(cls):
     """The fields of a class that have a docstring below them, as a section of its own docstring."""
     lines = []
@@ -109,6 +118,8 @@ def entry(level, path, thing, shared):
     if inspect.isclass(thing) and issubclass(thing, BaseException):
         parts = [f"Derives from {', '.join(base.__name__ for base in thing.__bases__)}."]
     own, has_options, _ = inspect.cleandoc(thing.__doc__ or "").partition(shared_options())
+    if path.endswith(".EMACallback"):  # its docstring repeats the common options for LightningCLI's --help
+        own, has_options = without_options(own), True
     parts.append(own.strip())
     if dataclasses.is_dataclass(thing) or hasattr(thing, "_fields"):
         parts.append(fields_of(thing))
@@ -120,19 +131,32 @@ def entry(level, path, thing, shared):
     return f"{'#' * level} {path}\n" + (f"\n```\n{body}\n```\n" if body else "") + more
 
 
+def list_item(path, exception):
+    """An error or a warning that one sentence describes. Its bases are left out if the list's introduction has them."""
+    bases = [f"`{base.__name__}`" for base in exception.__bases__ if base.__name__ not in ("Error", "EmadWarning")]
+    return f"- `{path}`" + (f" ({', '.join(bases)})" if bases else "") + f": {exception.__doc__}"
+
+
 def entries():
     """Yields the heading level, dotted name and object of each public name."""
     for module in map(importlib.import_module, MODULES):
         yield 2, module.__name__, module
         things = {name: getattr(module, name) for name in public_names(module)}
-        for name, thing in sorted(
-            things.items(), key=lambda item: (item[0] != "ModelEMA", is_exception(item[1]), item[0].lower())
-        ):
+        for name, thing in sorted(things.items(), key=lambda item: order_of(*item)):
             yield 3, f"{module.__name__}.{name}", thing
             if inspect.isclass(thing):
                 yield from (
                     (4, f"{module.__name__}.{name}.{member}", value) for member, value in members_of(thing).items()
                 )
+
+
+def description_of(path, member):
+    """Equal for members of different classes that are called and described alike. Those without a docstring differ."""
+    return entry(0, path.rpartition(".")[2], member, []) if member.__doc__ else id(member)
+
+
+def order_of(name, thing):
+    return name != "ModelEMA", is_exception(thing), name.endswith("Warning"), name.lower()
 
 
 def is_exception(thing):
@@ -147,13 +171,19 @@ def main():
             {attribute: type(attribute, (), {}) for attribute in attributes}, __version__="999"
         )
     first = {}  # the entry that describes each method which several classes share
-    kept = []
+    kept, listed = [], []
     for level, path, thing in list(entries()):
-        if level == 4 and first.setdefault(id(thing), path) != path:
-            next(shared for level, *_, shared in reversed(kept) if level == 3).append(first[id(thing)])
+        if is_exception(thing) and "\n" not in thing.__doc__:
+            listed.append(list_item(path, thing))
+        elif level == 4 and first.setdefault(description_of(path, thing), path) != path:
+            next(shared for level, *_, shared in reversed(kept) if level == 3).append(
+                first[description_of(path, thing)]
+            )
         else:
             kept.append((level, path, thing, []))
     found = [entry(*arguments) for arguments in kept]
+    first_exception = next(index for index, (_, _, thing, _) in enumerate(kept) if is_exception(thing))
+    found.insert(first_exception, "\n".join([EXCEPTIONS, *listed, ""]))
     found.insert(
         1,
         f"### {OPTIONS}\n\nAll classes of `emad.torch` and both callbacks take "

@@ -7,7 +7,7 @@ Measures emad against its peers and against what the hardware allows, with the g
 
 Every group of rows runs on a daemon of its own; `make bench` runs all. The table is printed and kept as JSON, from
 which --write-results writes RESULTS.md without measuring anything: the rows that have a goal, and of the groups where none
-has one all of them. Groups that were not measured stay as they are on the page.
+has one all of them. Groups that were not measured stay, if they are from the same machine and release.
 """
 
 import argparse
@@ -20,7 +20,6 @@ import re
 import signal
 import subprocess
 import sys
-import textwrap
 import time
 import traceback
 import warnings
@@ -150,25 +149,29 @@ def folded(rows: List[Row]) -> List[Row]:
 
 
 def line(row: Row) -> str:
-    what, value, peer, peer_value, ratio, spread, goal, verdict = cells(row)
+    """Without the peer's figure: a median of ratios is not the ratio of two medians, and would seem to be wrong."""
+    what, value, peer, _, ratio, spread, goal, verdict = cells(row)
     if row.reached is False:
         goal = f"**{goal}: {verdict}**"
     elif "noisy" in verdict:
         goal += " (noisy)"
-    return f"| {what} | {value} | {peer} {peer_value} | {ratio}{f' ({spread})' if spread else ''} | {goal} |"
+    return f"| {what} | {value} | {peer} | {ratio}{f' ({spread})' if spread else ''} | {goal} |"
+
+
+def described(machine: dict) -> str:
+    return (
+        f"{machine['processor']}, {machine['processors']} processors, Linux {machine['linux']}, PyTorch "
+        f"{machine['torch']} on {machine['torch_threads']} threads, emad {machine['emad']}."
+    )
 
 
 def markdown(kept: dict, before: str) -> str:
     """The page's new part. before: the present one, from which groups that were not measured are taken."""
-    machine = kept["machine"]
     all_rows = [Row(**fields) for fields in kept["rows"]]
     with_goals = {row.group for row in all_rows if row.goal}
     rows = folded([row for row in all_rows if row.goal or row.group in IN_FULL or row.group not in with_goals])
-    about = (
-        f"{machine['processor']}, {machine['processors']} processors, Linux {machine['linux']}, PyTorch "
-        f"{machine['torch']} on {machine['torch_threads']} threads. Figures and ratios are medians over rounds in "
-        "which emad and its peer take turns; quartiles are those of the ratios."
-    )
+    machine = described(kept["machine"])
+    about = "emad and its peer take turns. Figures and ratios are medians over those rounds."
     lines = ["| what | emad | peer | ratio (quartiles) | goal |", "|---|---|---|---|---|"]
     notes = []
     standing = {title: text.splitlines() for title, text in SECTION.findall(before)}
@@ -178,9 +181,11 @@ def markdown(kept: dict, before: str) -> str:
         lines += [f"| **{title}** | | | | |", *section] if section else []
         notes += [f"- {row.row}: {row.note}." for row in measured if row.note]
         if not measured:
+            if section and not before.startswith(machine):
+                sys.exit(f"bench: the page has '{group}' from another machine or release: measure all groups")
             names = tuple("- " + text.split(" | ")[0].removeprefix("| ") + ": " for text in section)
             notes += [text for text in before.splitlines() if names and text.startswith(names)]
-    return "\n".join([textwrap.fill(about, 120), "", *lines, "", *notes]).rstrip() + "\n"
+    return "\n".join([machine, about, "", *lines, "", *notes]).rstrip() + "\n"
 
 
 def results_write(kept: dict) -> None:
@@ -200,6 +205,7 @@ def machine() -> dict:
         "processors": os.cpu_count(),
         "linux": platform.release(),
         "torch": torch.__version__,
+        "emad": emad.__version__,
         "torch_threads": torch.get_num_threads(),
         "load": round(os.getloadavg()[0], 2),
     }
@@ -257,7 +263,7 @@ def main() -> int:
     all_rows.sort(key=lambda row: list(GROUPS).index(row["group"]))
     kept = {"machine": facts, "quick": given.quick, "rows": all_rows}
     given.output.write_text(json.dumps(kept, indent=1) + "\n")
-    print(table(rows))
+    print(described(facts), table(rows), sep="\n")
     reached = sum(row.reached is True for row in rows)
     missed = sum(row.reached is False for row in rows)
     if given.quick:

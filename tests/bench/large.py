@@ -29,7 +29,7 @@ import numpy
 import safetensors.torch
 import torch
 from rows_memory import shared_bytes
-from stand import BUILD, Daemon
+from stand import BUILD, Daemon, processor_name
 
 NAME = "large"
 LAYER = 1000 * 1000
@@ -389,6 +389,7 @@ def main() -> None:
             f"{tempfile.tempdir} has less than {40 * arguments.millions} MB free: name another directory with --dir"
         )
 
+    print(f"{processor_name()}, {os.cpu_count()} processors, emad {emad.__version__}")
     print(f"{arguments.millions:,} M {arguments.dtype} parameters; ns and the daemon's peak bytes are per parameter")
     print(f"{'phase':<40}{'time':>10}{'ns':>8}  {'baseline':<24}{'time':>10}{'ratio':>7}{'bytes':>7}")
     with Daemon(keeps=True) as daemon:

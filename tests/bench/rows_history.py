@@ -155,7 +155,7 @@ def rows_of(history: str, jobs: tuple[Job, Job], round_count: int) -> list[Row]:
         growth = max(1, long[-1][1] / short[-1][1])
         before, after = ([milliseconds for milliseconds, _ in costs] for costs in (short, long))
         what, expected = f"after {FACTOR * length} {history}: {name}", [growth * figure for figure in before]
-        peer = f"{statistics.median(before):.3g} ms after {length}, times the answer's growth:"
+        peer = f"after {length}, times the answer's growth"
         found.append(compared("history", what, "ms", after, peer, expected, Goal(most=SLACK)))
     return found
 

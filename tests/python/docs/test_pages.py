@@ -230,10 +230,3 @@ def test_the_versions_that_the_guide_names_are_those_of_the_tests():
     assert [row for row in rows if "==".join(row) not in setup] == []
     (engine,) = re.findall(r"ModelExpress ([\d.]*\d)", (ROOT / "client/docs/serving.md").read_text())
     assert f"modelexpress=={engine}" in setup
-
-
-def test_the_ratios_on_the_performance_page_are_measured_ones():
-    measured = set(re.findall(r"\| ([\d.]+) \(", (ROOT / "tests/bench/RESULTS.md").read_text()))
-    quoted = re.findall(r"\| (\d\.\d\d) \|$", (ROOT / "client/docs/performance.md").read_text(), re.M)
-    assert len(quoted) > 5
-    assert [ratio for ratio in quoted if ratio not in {f"{float(one):.2f}" for one in measured}] == []

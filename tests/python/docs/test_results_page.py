@@ -10,7 +10,7 @@ pytest.importorskip("safetensors")
 sys.path.insert(0, str(ROOT / "tests" / "bench"))
 
 import bench
-from stand import Row
+from stand import Row, compared
 
 
 def test_a_series_stands_on_the_page_by_its_worst_row():
@@ -29,10 +29,18 @@ def test_a_series_stands_on_the_page_by_its_worst_row():
 
 
 def test_groups_that_were_not_measured_stay_on_the_page():
-    machine = {"processor": "CPU", "processors": 2, "linux": "6", "torch": "2", "torch_threads": 2}
+    machine = {"processor": "CPU", "processors": 2, "linux": "6", "torch": "2", "torch_threads": 2, "emad": "1"}
     views = Row("views", "open: worst", "ms", 2, ratio=0.5, goal="at most 1", note="of 200")
     before = bench.markdown({"machine": machine, "rows": [vars(Row("http", "download", "GB/s", 3)), vars(views)]}, "")
     after = bench.markdown({"machine": machine, "rows": [vars(Row("http", "download", "GB/s", 4))]}, before)
     assert after == before.replace("| download | 3 GB/s |", "| download | 4 GB/s |")
     assert "| open: worst | 2 ms |" in after
     assert after.endswith("\n- open: worst: of 200.\n")
+    with pytest.raises(SystemExit, match="'views' from another machine"):
+        bench.markdown({"machine": {**machine, "processor": "GPU"}, "rows": [vars(Row("http", "a", "s", 4))]}, before)
+
+
+def test_a_ratio_has_no_two_figures_beside_it_that_could_contradict_it():
+    row = compared("steps", "step", "ms", [10, 20, 33], "foreach", [5, 21, 22])
+    assert (row.value, row.peer_value, row.ratio) == (20, 21, 1.5)
+    assert bench.line(row).startswith("| step | 20 ms | foreach | 1.5 (")

@@ -360,7 +360,8 @@ class View(Mapping):
     def history(self) -> List[Dict[str, Any]]:
         """What was changed while the profile ran, oldest first.
 
-        Each has step, updates and change (started, schedule, seeded, rewound, continued), some from and to.
+        Each has "step", "updates" and "change" (started, schedule, seeded, rewound, continued), and some "from" and
+        "to".
         """
         return self._json("emad.history", [])
 

@@ -33,8 +33,7 @@ _emas: weakref.WeakKeyDictionary[Any, ModelEMA] = weakref.WeakKeyDictionary()
 def add_ema_callback(model: Any, name: str | None = None, **options: Any) -> None:
     """Makes emad keep the EMA of the model's next trainings, in place of Ultralytics' own class.
 
-    The training's numbers and checkpoints stay as they are, also on several GPUs and with ``resume=True``. Each
-    epoch's validation gives scores: ``fitness``, ``mAP50``, ``mask_mAP50``, ``box_loss`` and so on. During the
+    Each epoch's validation gives scores: ``fitness``, ``mAP50``, ``mask_mAP50``, ``box_loss`` and so on. During the
     training, ``model.trainer.ema`` is an ``emad.torch.ModelEMA``.
 
     Args:

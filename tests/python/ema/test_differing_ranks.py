@@ -1,5 +1,6 @@
 """DDP ranks whose parameters differ. As a program this file is one of two ranks."""
 
+import contextlib
 import copy
 import random
 import sys
@@ -135,6 +136,27 @@ def ranks_that_part_later(rank):
     job.close()
 
 
+def ranks_that_are_not_at_their_last_update(rank):
+    for parts in (False, True):
+        refused = pytest.raises(emad.ManifestError, match="differs") if parts and rank else contextlib.nullcontext()
+        for is_behind in (False, True):
+            job = Job("ModelEmaV3", Net(), name=f"elsewhere-{parts}-{is_behind}").train(12)
+            job.model = job.net
+            job.batches.manual_seed(rank * parts)
+            job.train(5 if rank or not is_behind else 8).ema.flush()
+            dist.barrier()
+            if is_behind and rank:  # Rank 0 is ahead at both reads, so the first can be judged only afterwards.
+                job.kind.shown(job.ema)
+            dist.barrier()
+            job.train(4 * is_behind).ema.flush()
+            job.optimizer.step()
+            dist.barrier()
+            with refused:
+                job.kind.shown(job.ema)
+            dist.barrier()
+            job.close()
+
+
 def equal_ranks_that_clip_after_the_update():
     job = Job("ModelEmaV3", Net(), name="clipped").train(12)
     for weight in job.net.parameters():
@@ -191,6 +213,7 @@ if __name__ == "__main__":
             random_scripts(range(12, 72))
         case "late":
             ranks_that_part_later(dist.get_rank())
+            ranks_that_are_not_at_their_last_update(dist.get_rank())
             equal_ranks_that_clip_after_the_update()
         case "start":
             an_ensemble(dist.get_rank())

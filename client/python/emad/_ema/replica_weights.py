@@ -2,7 +2,8 @@
 
 A forward pass may write to parameters, as that of Embedding(max_norm=), a codebook or ActNorm does. So in the first
 updates that rank, the writer, publishes a checksum of each parameter, and the replicas compare theirs. Later nothing is
-exchanged. Only a replica that reads its averaged module compares its weights, with the norms that the daemon has.
+exchanged. A replica notes the norms of its weights at each update, and compares them with the daemon's norms of the
+writer's only when it reads its averaged module.
 """
 
 from __future__ import annotations
@@ -38,6 +39,7 @@ class ReplicaWeights:
         self._sums: dict[str, int] = {}  # Those of the last update.
         self._is_trained = False  # Whether the weights have changed between two updates.
         self._pushed: tuple[int, dict[str, torch.Tensor]] | None = None  # The step, and the norms then.
+        self._ahead: dict[str, Any] = {}  # What the daemon showed at a read, of a step that this rank had not reached.
         self._last_step = 0
         self._read_at = self._checked_at = -_CHECK_PERIOD
         self.parted = ""
@@ -67,34 +69,36 @@ class ReplicaWeights:
             )
         return {name: self._places[name] for name in differing}
 
-    def on_push(self) -> None:
-        """Notes enough to tell later whether the model still has the weights of this update."""
+    def on_push(self, own: Collection[str]) -> None:
+        """Notes the norms of this update's weights."""
         step = self._session.record.pushed_step
         # If a step is repeated, the daemon may still have the norms of its first time.
         self._pushed = (step, self._norms()) if step > self._last_step else None
         self._last_step = max(step, self._last_step)
+        # A rollback, which changes the lineage, may have abandoned the step that rank 0 was ahead with.
+        if self._ahead.get("step") == step and self._ahead["lineage"] == self._show().get("lineage"):
+            self._compare(self._ahead, own)
 
     def check(self, own: Collection[str]) -> None:
         """Raises if a parameter other than `own` is known to differ. Call it when the averaged module is read."""
         step = self._session.record.pushed_step
         is_teacher, self._read_at = 0 <= step - self._read_at <= 1, step
         is_checked = step == self._checked_at or (is_teacher and 0 < step - self._checked_at < _CHECK_PERIOD)
-        if not (self.parted or is_checked) and (unchanged := self._unchanged()):
-            self._checked_at = step
-            self.parted = self._find_parted({name: one for name, one in unchanged.items() if name not in own})
+        if not (self.parted or is_checked) and self._pushed is not None and self._pushed[0] == step:
+            self._checked_at, shown = step, self._show()
+            self._compare(shown, own)
+            if shown.get("step", 0) > step >= self._ahead.get("step", 0):
+                self._ahead = shown
         if self.parted:
             raise ManifestError(
                 f"'{self._session.name}': this rank's '{self.parted}' differs from rank 0's, and its averaged module "
                 f"would have rank 0's EMA. Use average_parameters() to get that, or {OWN_NAMES}"
             )
 
-    def _unchanged(self) -> dict[str, torch.Tensor]:
-        """Returns the parameters that still have the values of the last push."""
-        if self._pushed is None or self._pushed[0] != self._session.record.pushed_step:
-            return {}
-        before, now = self._pushed[1], self._norms()
-        same = (name for name in now if name in before and now[name].item() == before[name].item())
-        return {name: self._places[name].table[self._places[name].key].detach() for name in same}
+    def _show(self) -> dict[str, Any]:
+        with contextlib.suppress(Error):  # The read itself reports a daemon that has failed.
+            return self._session.show(with_tensors=True) or {}
+        return {}
 
     def _norms(self) -> dict[str, torch.Tensor]:
         """Unlike version counters they show writes through .data. They take less time than the writer's snapshot."""
@@ -110,19 +114,26 @@ class ReplicaWeights:
                 norms.update(zip(group, torch._foreach_norm([*group.values()], dtype=wide)))  # noqa: SLF001
         return norms
 
-    def _find_parted(self, weights: dict[str, torch.Tensor]) -> str:
-        shown: dict[str, Any] = {}
-        with contextlib.suppress(Error):  # The read itself reports a daemon that has failed.
-            shown = self._session.show(with_tensors=True) or {}
-        rows = shown["tensors"] if shown.get("step") == self._session.record.pushed_step else ()
-        for row in rows:
-            weight = weights.get(row["name"])
-            if weight is not None and row.get("norm") is not None and describe("", weight)[0] == row["dtype"]:
+    def _compare(self, shown: dict[str, Any], own: Collection[str]) -> None:
+        """Sets `parted` if the daemon has shown other norms for the step of the last push."""
+        if self._pushed is None or shown.get("step") != self._pushed[0]:
+            return
+        before, now = self._pushed[1], self._norms()
+        for row in shown["tensors"]:
+            if (name := row["name"]) in own or name not in before or name not in now or row.get("norm") is None:
+                continue
+            weight = self._places[name].table[self._places[name].key].detach()
+            norm, tolerance = before[name].item(), _NORM_TOLERANCE
+            # On a CPU, older releases of PyTorch add up the squares in float32, one after the other.
+            if weight.is_cpu and norm == now[name].item():
                 parts = torch.split(weight.flatten(), 1 << 22)  # A float64 copy of a whole tensor would be large.
                 norm = math.hypot(*(float(torch.linalg.vector_norm(one, dtype=torch.float64)) for one in parts))
-                if math.isfinite(norm) and not math.isclose(norm, row["norm"], rel_tol=_NORM_TOLERANCE, abs_tol=1e-15):
-                    return str(row["name"])
-        return ""
+            elif weight.is_cpu:
+                tolerance += weight.numel() * torch.finfo(torch.float32).eps / 4
+            is_comparable = math.isfinite(norm) and describe("", weight)[0] == row["dtype"]
+            if is_comparable and not math.isclose(norm, row["norm"], rel_tol=tolerance, abs_tol=1e-15):
+                self.parted = name
+                return
 
     def _is_other_model(self, differing: Collection[str], target: Any) -> bool:
         """Whether most trained matrices differ, although no wrapper synchronizes the gradients."""

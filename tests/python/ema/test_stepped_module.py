@@ -1,5 +1,6 @@
 """A held averaged module is updated in place, has the daemon's bits, and keeps the script's writes."""
 
+import contextlib
 import copy
 import math
 import warnings
@@ -9,6 +10,7 @@ import peers
 import pytest
 import torch
 from ema_classes import CAN_COUNT, KINDS, Training, needs_freeing, plain
+from nodes import running_nodes
 from ranks import need_gloo, run_ranks
 from torch import nn
 
@@ -390,3 +392,47 @@ with emad.torch.ModelEMA(model, schedule=schedule, optimizer=optimizer, name=sys
 @needs_freeing
 def test_each_rank_frees_or_updates_its_own_module(daemon, name, layout):
     run_ranks(daemon, ["-c", ON_RANKS, name, layout])
+
+
+KEPT_SHARDS = """
+import emad.torch, torch, torch.distributed as dist
+from torch import nn
+from torch.distributed.fsdp import fully_shard
+
+dist.init_process_group("gloo")
+rank = dist.get_rank()
+torch.manual_seed(0)
+model = fully_shard(nn.Sequential(nn.Linear(4, 6), nn.Linear(6, 2)))
+first = lambda state: (state.get("shadow_params") or [state["ema_model.0.weight"]])[0].to_local()
+listed = lambda ema: ema.shadow_params
+for ema, update, hold in (
+    (emad.torch.EMA(model, update_after_step=0, update_every=1), lambda: ema.update(), lambda ema: ema.ema_model),
+    (emad.torch.EMAModel(model.parameters()), lambda: ema.step(model.parameters()), listed),
+    (emad.torch.ExponentialMovingAverage(model.parameters(), 0.8), lambda: ema.update(), listed),
+):
+    def train():
+        for _ in range(12):
+            model[0].weight.data.add_(1)
+            update()
+
+    train()
+    held = hold(ema)
+    held = held if rank else None
+    train()
+    kept = ema.state_dict()
+    before = first(kept).clone()
+    train()
+    now = first(ema.state_dict())
+    assert not torch.equal(now, before) and torch.equal(first(kept), now if rank else before), type(ema)
+    ema.close()
+dist.destroy_process_group()
+"""
+
+
+@pytest.mark.long
+@need_gloo
+@pytest.mark.parametrize("has_two_nodes", [False, True])
+@needs_freeing
+def test_a_kept_state_dict_follows_on_the_ranks_that_hold_their_shards(daemon, tmp_path, has_two_nodes):
+    with running_nodes(tmp_path) if has_two_nodes else contextlib.nullcontext(()) as nodes:
+        run_ranks(None if nodes else daemon, ["-c", KEPT_SHARDS], nodes=nodes)

@@ -312,22 +312,23 @@ def test_it_stays_once_compiled_code_has_run_it(make, part):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("is_wrapper_known", [False, True])
-def test_a_compiled_model_is_not_compiled_again_for_it(client, is_wrapper_known):
+@pytest.mark.parametrize("wrapper", ["passed", "not passed", "around a parent"])
+def test_it_is_freed_before_a_compiled_forward_pass_which_is_not_compiled_again(client, wrapper):
     torch._dynamo.reset()
     training = Training("ModelEMA", client=client)
     inner = training.model
-    compiled = torch.compile(inner, backend="eager", fullgraph=True)
+    outer = nn.Sequential(inner) if wrapper == "around a parent" else inner
+    compiled = torch.compile(outer, backend="eager", fullgraph=True)
     training.shown()
     training.model = compiled
-    training.kind = training.kind._replace(update=lambda ema, _: ema.update(compiled if is_wrapper_known else inner))
+    training.kind = training.kind._replace(update=lambda ema, _: ema.update(compiled if wrapper == "passed" else inner))
     with training.ema:
         training.train(1)
         with torch.compiler.set_stance("fail_on_recompile"):
             for _ in range(2):
                 training.train(4).shown()
                 training.step()
-                assert not (is_wrapper_known and has_weights(training))
+                assert not has_weights(training)
                 training.update()
                 assert not has_weights(training)
 

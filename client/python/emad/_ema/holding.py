@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from .._models.compiled import is_exporting
 from .._models.holders import Holder, graph_marks
-from .._models.hooks import Hook, Hooks, hookable
+from .._models.hooks import Hook, Hooks, compiled_around, hookable
 from .._models.mirror import Mirror
 from .._models.modes import models_in
 from .._models.optimizers import weakly
@@ -82,7 +82,8 @@ class Holding:
         is_due = not (self._is_pinned or self.is_teacher) and self._freed_at != self._clocks
         if is_due and not (self._hooks and self._hooked_at == self._clocks):
             self._hooked_at, models = self._clocks, models_in(self._source.trained)
-            self._hooks.add("_forward_pre_hooks", (one for model in models for one in hookable(model)), self._hook)
+            layers = [one for model in models for one in hookable(model)]
+            self._hooks.add("_forward_pre_hooks", [*layers, *compiled_around(layers)], self._hook)
 
     def unwatch(self) -> None:
         if not self._is_hook_traced:  # Compiled code that has seen the hooks would be compiled again.

@@ -87,6 +87,22 @@ def hookable(model: torch.nn.Module) -> list[torch.nn.Module]:
     return [layer for layer in layers if id(layer) not in inside]
 
 
+def compiled_around(layers: Iterable[torch.nn.Module]) -> list[torch.nn.Module]:
+    """Returns the wrappers of torch.compile that have any of these layers. Compiled code runs no hook added later."""
+    ids = set(map(id, layers))
+    return [wrapper for wrapper in list(_compiled) if not ids.isdisjoint(map(id, layers_in(wrapper)))]
+
+
+def _on_submodule(parent: torch.nn.Module, name: str, _child: torch.nn.Module) -> None:
+    if name == "_orig_mod":
+        _compiled.add(parent)
+
+
+# A model does not refer to its wrapper, and the script may compile it before it creates the EMA.
+_compiled: weakref.WeakSet[torch.nn.Module] = weakref.WeakSet()
+torch.nn.modules.module.register_module_module_registration_hook(_on_submodule)
+
+
 def _of_script(reference: weakref.ref[Any]) -> dict[Any, Any]:
     return {key: hook for key, hook in (reference() or {}).items() if not isinstance(hook, Hook)}
 

@@ -168,6 +168,20 @@ def equal_ranks_that_clip_after_the_update():
     job.close()
 
 
+def equal_ranks_that_write_to_the_average(rank):
+    job = Job("ModelEmaV3", Net(), name="written").train(12)
+    for turn in range(2):  # The daemon has rank 0's write before rank 1 reads.
+        if rank == turn:
+            with torch.no_grad():
+                job.ema.module.table.weight.mul_(2)
+            with job.ema.average_parameters(job.net):
+                pass
+        dist.barrier()
+    job.train(2).kind.shown(job.ema)
+    dist.barrier()
+    job.close()
+
+
 def an_ensemble(rank):
     job = Job("ModelEmaV3", Net(seed=rank), is_wrapped=False, name="ensemble")
     if rank:
@@ -215,6 +229,7 @@ if __name__ == "__main__":
             ranks_that_part_later(dist.get_rank())
             ranks_that_are_not_at_their_last_update(dist.get_rank())
             equal_ranks_that_clip_after_the_update()
+            equal_ranks_that_write_to_the_average(dist.get_rank())
         case "start":
             an_ensemble(dist.get_rank())
             an_average_without_its_count()

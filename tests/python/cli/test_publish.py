@@ -20,6 +20,7 @@ import emad
 import numpy
 import pytest
 from conftest import WAIT_SECONDS, Web, sampled, wait_gone
+from pages import upgrade_step
 from test_hugging_face import Folder, tensors
 from test_page import BROWSER, browse
 
@@ -481,9 +482,8 @@ def test_an_engine_that_answers_with_the_key_does_not_bring_it_into_the_log(trai
     key.write_text("secret\n")
     engine.is_away = True
     training.push(1)
-    publisher = publish(
-        "--token-file", key, "--notify", f"http://127.0.0.1:{engine.server_port}/update_weights_from_disk"
-    )
+    (option,) = upgrade_step("refuses a URL with a user or a password")
+    publisher = publish(option, key, "--notify", f"http://127.0.0.1:{engine.server_port}/update_weights_from_disk")
     while (line := json.loads(publisher.stdout.readline()))["event"] != "engine":
         pass
     assert line["error"].endswith("answered 503: refused: Bearer ******")

@@ -16,7 +16,7 @@ import emad
 import numpy as np
 import pytest
 from conftest import DaemonProcess, strace_works
-from pages import examples
+from pages import examples, upgrade_step
 from safetensors import safe_open
 from safetensors.numpy import save_file
 
@@ -413,6 +413,7 @@ def test_the_guides_soup_has_the_best_three_runs(sweep: Sweep, emactl: Path, tmp
 
 
 def test_drift_leaves_out_buffers(sweep: Sweep) -> None:
+    assert not upgrade_step("DRIFT and NORM leave out buffers")
     tensors = {"w": np.zeros(4, np.float32), "running_var": np.zeros(4, np.float32)}
     profiles = {"ema": "constant:decay=0.5"}
     with sweep.client.trainer("net", tensors, profiles=profiles, buffers=["running_var"]) as trainer:

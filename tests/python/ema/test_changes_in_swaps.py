@@ -7,6 +7,7 @@ import emad.torch
 import pytest
 import torch
 from ema_classes import Training
+from pages import upgrade_step
 from torch.optim.swa_utils import update_bn
 
 BATCHES = list(torch.randn(3, 8, 3) + 2)
@@ -75,7 +76,7 @@ def test_rwkv_is_refused_until_it_follows_the_advice(client):
     model.layers_are_rescaled, model.config = False, types.SimpleNamespace(rescale_every=2)
     with pytest.raises(emad.ManifestError, match="rescale_every = 0"):
         emad.torch.ModelEMA(model, client=client)
-    model.config.rescale_every = 0
+    exec(*upgrade_step("RWKV is refused"), {"config": model.config})  # noqa: S102
     emad.torch.ModelEMA(model, client=client).close()
 
 

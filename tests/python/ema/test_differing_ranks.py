@@ -211,8 +211,12 @@ def an_average_without_its_count():
 @pytest.mark.skipif(not dist.is_available(), reason="this PyTorch has no process groups")
 @pytest.mark.parametrize("part", ["random", "late", "start", pytest.param("many", marks=pytest.mark.long)])
 def test_each_rank_has_its_own_ema_or_an_error(daemon, part):
+    from pages import upgrade_step
     from ranks import run_ranks
 
+    assert upgrade_step("If DDP ranks part after") == ["average_parameters()", "name="]  # as in ranks_that_part_later()
+    assert upgrade_step("share an EMA but have different weights") == ["name="]  # as in an_ensemble()
+    assert upgrade_step("the EMA of its own BatchNorm") == ["average_parameters()"]  # as in check_state()
     run_ranks(daemon, [__file__, part])
 
 

@@ -18,6 +18,7 @@ from c_ranks import Job, host  # noqa: F401
 from conftest import BUILD, SUPPORT, WAIT_SECONDS, chance, sampled, stand_still, wait_gone
 from life_cycle_checks import wait_until
 from outage_job import READ_EVERY, STEPS, Disturber
+from pages import upgrade_step
 from ports import free_port
 from ranks import all_said, need_gloo
 from test_host_faults import grouped  # noqa: F401
@@ -267,6 +268,7 @@ for step in range(1, 100):
 
 @LONG
 def test_a_job_that_outgrows_its_memory_is_killed_and_its_ema_is_on_disk(user, emactl, grouped):
+    assert not upgrade_step("offers itself to the OOM killer")
     group = grouped(256 << 20)
     command = [*group.under, sys.executable, "-c", GROWING]
     job = subprocess.run(command, env=user, capture_output=True, text=True, timeout=WAIT_SECONDS, check=False)

@@ -8,6 +8,7 @@ import emad.migrate
 import pytest
 import torch
 from ema_classes import KINDS
+from pages import upgrade_step
 
 safetensors = pytest.importorskip("safetensors.torch")
 
@@ -154,7 +155,9 @@ def test_a_converted_layer_is_refused_until_it_is_dropped(client, name, start, i
     with pytest.raises(emad.ManifestError, match=";drop="):
         start("ModelEMA", model, resume="adapt")
     assert_stored(client, name, state, COUNT)
-    imported(state, "--replace", "--updates", COUNT, "--profile", "ema=swa" + "".join(f";drop={key}" for key in layer))
+    _, rule, option = upgrade_step("whose layers a loader would rename")
+    rules = "".join(rule.replace("NAME", key) for key in layer)
+    imported(state, "--replace", "--updates", COUNT, option, "ema=swa" + rules)
     with pytest.warns(emad.ResumeWarning, match="'0.bias'"):
         ema = start("ModelEMA", model, resume="adapt")
     with ema:

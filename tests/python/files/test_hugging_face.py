@@ -14,7 +14,7 @@ import numpy
 import pytest
 from conftest import WAIT_SECONDS
 from life_cycle_checks import wait_until
-from pages import examples
+from pages import examples, upgrade_step
 
 save_file = pytest.importorskip("safetensors.numpy").save_file
 
@@ -163,6 +163,7 @@ def manual_lines() -> dict[str, str]:
 
 @pytest.mark.parametrize("kind", ["sglang", "vllm"])
 def test_inference_servers_get_each_average_by_the_manuals_line(engine, emactl, daemon, client, name, tmp_path, kind):
+    assert not upgrade_step("lines now pause SGLang")
     like, folders = Folder(tmp_path / "like"), tmp_path / "folders"
     folders.mkdir()
     line = manual_lines()[kind].replace("~/models/Qwen3-8B", str(like.path)).replace("run42/net", name)

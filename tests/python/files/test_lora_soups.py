@@ -6,6 +6,7 @@ import types
 import emad.torch
 import pytest
 import torch
+from pages import upgrade_step
 from safetensors.torch import save_file
 
 USAGE, DATA = 64, 65
@@ -67,8 +68,9 @@ def test_runs_without_a_record_are_merged_through_their_adapters(run, train, tmp
     refused = run("merge", *runs, "-n")
     assert refused.returncode == DATA and "--like" in refused.stderr
     assert run("merge", runs[0], f"{runs[0]}@1", "--weights", "1,1", "-n").returncode == 0
+    (like,) = upgrade_step("refuses LoRA runs with different scales")
     for seed, one in enumerate(runs, 1):
-        assert run("export", one, "--like", tmp_path / str(seed), "-o", tmp_path / f"ema-{seed}").returncode == 0
+        assert run("export", one, like, tmp_path / str(seed), "-o", tmp_path / f"ema-{seed}").returncode == 0
     assert run("merge", tmp_path / "ema-1", tmp_path / "ema-2", "-o", tmp_path / "soup").returncode == status
 
 

@@ -32,6 +32,7 @@ from conftest import IMPORT_PATH, WAIT_SECONDS
 from emad._adapters.for_callbacks import CallbackEMA
 from lightning_package import ModelCheckpoint, pl
 from lightning_runs import ModelParallelStrategy, Net, Sharded
+from pages import upgrade_step
 from ranks import run_ranks
 from resume_cases import EVERY, Bench, Case, barrier, pairwise, pairwise_by_chance
 from test_transformers import CONFIG, needs_ranks_on_cpus, texts
@@ -283,7 +284,8 @@ def test_a_checkpoint_keeps_its_default_warm_up(
     client: emad.Client, name: str, tmp_path: Path, train: Any, is_old: bool
 ) -> None:
     options = {"client": client, "decay": 0.9}
-    checkpoint = train(tmp_path / "whole", torch.float32, None, name=name, **options, **{"tau": 2000} if is_old else {})
+    earlier = eval(f"dict({upgrade_step('new runs of both callbacks warm up')[0]})") if is_old else {}
+    checkpoint = train(tmp_path / "whole", torch.float32, None, name=name, **options, **earlier)
     expected = outcome(client, name)
     for index, its_name in enumerate((name, f"{name}-new")):
         train(tmp_path / str(index), torch.float32, checkpoint, name=its_name, **options)

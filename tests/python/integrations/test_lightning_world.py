@@ -15,7 +15,7 @@ import pytest
 import torch
 from conftest import WAIT_SECONDS
 from ema_classes import KINDS
-from pages import examples
+from pages import examples, upgrade_step
 from peers import library
 from ranks import run_ranks
 
@@ -444,6 +444,11 @@ def check_sharded_fabric(path, is_distributed):
                 exec(advice, names)  # noqa: S102
             assert_equal(step(), expected)
     fabric.save(plain := f"{path}-plain", {"model": model, "optimizer": optimizer})
+    ema.close()
+    (resume,) = upgrade_step("With a model that Fabric shards")
+    model, optimizer, ema = start(name=f"{path.name}-told", **eval(f"dict({resume}'never')"))
+    fabric.load(plain, {"model": model, "optimizer": optimizer})
+    step()
     ema.close()
     model, optimizer, ema = start(plain, name=f"{path.name}-late")
     with warnings.catch_warnings():  # The checkpoint has no EMA, so the other advice starts a new one.

@@ -18,6 +18,7 @@ peft = pytest.importorskip("peft")
 
 import emad
 from emad.torch import ExponentialMovingAverage
+from pages import upgrade_step
 from test_transformers import CONFIG, texts, trainer_of
 from transformers import LlamaConfig, LlamaForCausalLM
 
@@ -82,3 +83,13 @@ def test_the_best_adapter_is_the_average_that_was_best(daemon: Any, name: str, t
     expected = peft.get_peft_model_state_dict(best)
     for key, tensor in peft.get_peft_model_state_dict(trainer.model).items():
         assert torch.equal(tensor, expected[key]), key
+
+
+def test_peft_averages_adapters_of_different_seeds_and_scales() -> None:
+    add = upgrade_step("refuses LoRA adapters of different seeds")[0].removesuffix("()")
+    configs = [peft.LoraConfig(target_modules=["0"], lora_alpha=alpha, init_lora_weights=False) for alpha in (8, 16)]
+    model = peft.get_peft_model(torch.nn.Sequential(torch.nn.Linear(4, 4)), configs[0], "x")
+    model.add_adapter("y", configs[1])
+    getattr(model, add)(["x", "y"], [0.5, 0.5], "mean", combination_type="cat")
+    x, y, mean = map(model.base_model.model[0].get_delta_weight, ("x", "y", "mean"))
+    torch.testing.assert_close(mean, (x + y) / 2)

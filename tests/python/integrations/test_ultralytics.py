@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 from conftest import IMPORT_PATH
-from pages import examples
+from pages import examples, upgrade_step
 from test_own_tests import TESTED
 
 HERE = Path(__file__).parent
@@ -130,7 +130,7 @@ def release_with(decay):
 
 assert emad.torch.ModelEMA(net, 0.9).decay(50) == torch_utils.ModelEMA(net, 0.9).decay(50)
 assert schedule_of(decay=0.9) == "ultralytics:decay=0.9"
-assert schedule_of(tau=2000) == "yolo:form=fused"
+assert schedule_of(YOLOV5) == "yolo:form=fused"
 assert schedule_of(resume="must") == "yolo:form=fused"
 assert schedule_of() == "ultralytics"
 release_with(lambda n: 0.999 * (1 - math.exp(-n / 500)))
@@ -150,7 +150,7 @@ assert client.show(name)["profiles"][0]["schedule"] == "ultralytics"
 
 @pytest.mark.long
 def test_the_schedule_is_that_of_the_installed_class_or_of_the_stored_run(shell):
-    shell(sys.executable, "-c", SCHEDULES)
+    shell(sys.executable, "-c", SCHEDULES.replace("YOLOV5", *upgrade_step("of an Ultralytics model the warm-up")))
 
 
 INTERRUPTED = """

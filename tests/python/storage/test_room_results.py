@@ -8,6 +8,7 @@ import subprocess
 import emad
 import pytest
 from conftest import HTTP_SETTINGS, WAIT_SECONDS, Web
+from pages import upgrade_step
 from test_shared_state import until
 from tight_disk import NAME, VERSION, Disk, weights
 
@@ -287,7 +288,7 @@ def test_what_was_just_deleted_counts_as_free_on_btrfs(disks):
 
 def test_keep_free_0_writes_where_df_shows_no_room(disks):
     disk = disks(400, "mkfs.ext4")  # Root can write the last 5%.
-    disk.start("keep-free=0")
+    disk.start(*upgrade_step("`keep-free` is 8"))
     disk.leave(0)
     with disk.trainer() as trainer:
         disk.score(trainer, 1, accuracy=1)

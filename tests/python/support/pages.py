@@ -50,6 +50,18 @@ def quoted(page, beginning):
     return command
 
 
+def upgrade_steps() -> dict[str, str]:
+    """What the changelog tells its readers to do, by the change. Releases before 0.9.0 are left out."""
+    text = (ROOT / "client/docs/changelog.md").read_text().partition("\n## Earlier releases")[0]
+    return dict(re.findall(r"(?m)^\| (?!change \|)(.+?) \| (.+) \|$", text))
+
+
+def upgrade_step(words: str) -> list[str]:
+    """The code in the upgrade step of the only change that has these words. A test that takes the step calls this."""
+    (step,) = (step for change, step in upgrade_steps().items() if words in change)
+    return re.findall(r"`([^`]+)`", step)
+
+
 def missing_output(page, heading, printed):
     """The lines that a page shows as output, and that were not printed.
 

@@ -20,6 +20,7 @@ struct work {
 		     struct work *work); /* frees work that a stopped queue still has, on any thread; or NULL */
 	const char *key; /* work with equal keys runs one by one, in the order of submission; NULL: in any order */
 	bool is_bulk;    /* it may take minutes, and waits for the resident thread */
+	bool is_urgent;  /* it overtakes all other work, even of its key, at a work_queue_yield */
 };
 
 /* The job of that type whose member `work` this is. */

@@ -19,6 +19,7 @@ TAILQ_HEAD(work_list, work);
 struct thread {
 	struct work_queue *queue; /* NULL: there is no thread in this place */
 	const char *key;          /* of the work that it runs */
+	const char *paused_key;   /* of the work that has yielded to that */
 };
 
 struct work_queue {
@@ -41,7 +42,7 @@ static bool is_same_key(const char *a, const char *b)
 static bool is_key_running(const struct work_queue *queue, const char *key)
 {
 	for (uint32_t i = 0; i <= queue->options.helper_count_max; i++)
-		if (is_same_key(queue->threads[i].key, key))
+		if (is_same_key(queue->threads[i].key, key) || is_same_key(queue->threads[i].paused_key, key))
 			return true;
 	return false;
 }
@@ -203,6 +204,33 @@ void work_queue_submit(struct work_queue *queue, struct work *work)
 		helper_start(queue);
 	pthread_cond_broadcast(&queue->changed);
 	pthread_mutex_unlock(&queue->lock);
+}
+
+bool work_queue_yield(struct work_queue *queue, const struct work *running)
+{
+	struct thread *thread = queue->threads;
+	bool has_yielded = false;
+	struct work *work;
+
+	pthread_mutex_lock(&queue->lock);
+	while (thread->key != running->key)
+		thread++;
+	/* The count ends the pause even if urgent work keeps coming. */
+	for (uint32_t left = queue->queued_count; left > 0 && queue->state == QUEUE_OPEN; left--) {
+		TAILQ_FOREACH (work, &queue->queued, link)
+			if (work->is_urgent &&
+			    (is_same_key(work->key, running->key) || !is_key_running(queue, work->key)))
+				break;
+		if (!work)
+			break;
+		thread->paused_key = running->key;
+		work_run(queue, thread, work);
+		has_yielded = true;
+	}
+	thread->key = running->key;
+	thread->paused_key = NULL;
+	pthread_mutex_unlock(&queue->lock);
+	return has_yielded;
 }
 
 void work_queue_poll(struct work_queue *queue, void *context)

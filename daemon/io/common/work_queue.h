@@ -39,6 +39,9 @@ int work_queue_start(const struct work_queue_options *options, struct work_queue
  */
 void work_queue_submit(struct work_queue *queue, struct work *work);
 
+/* Lets running work that has a key, and is not urgent itself, pause for the urgent work. False: there was none. */
+bool work_queue_yield(struct work_queue *queue, const struct work *running);
+
 /* Calls `done`, with that context, for all work that has run. */
 void work_queue_poll(struct work_queue *queue, void *context);
 

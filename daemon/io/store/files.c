@@ -24,6 +24,7 @@
 enum {
 	NICENESS = 10, /* a tenth of a processor if all are busy, and the disk after others */
 	HELPER_COUNT_MAX = 7,
+	PAUSE_COUNT_MAX = 8, /* of one write, so that it ends even if urgent ones could fill all the disk's time */
 };
 
 struct files {
@@ -73,6 +74,21 @@ void files_job_run(const struct files_place *place, struct store_job *job)
 	(void)files_inspect_touched(place, job, &ignored);
 }
 
+struct pauses {
+	struct work_queue *queue;
+	struct store_job *job;
+	uint64_t next_bytes; /* that the job must have moved before it pauses again */
+};
+
+static void write_pause(void *context)
+{
+	struct pauses *pauses = context;
+	const uint64_t moved_bytes = atomic_load_explicit(&pauses->job->moved_bytes, memory_order_relaxed);
+
+	if (moved_bytes >= pauses->next_bytes && work_queue_yield(pauses->queue, &pauses->job->work))
+		pauses->next_bytes = moved_bytes + store_job_bytes(pauses->job) / PAUSE_COUNT_MAX;
+}
+
 static void job_run(void *context, struct work *work)
 {
 	struct files *files = context;
@@ -84,6 +100,8 @@ static void job_run(void *context, struct work *work)
 	place.moved_bytes = &job->moved_bytes;
 	place.room = &job->room;
 	place.is_cancelled = &job->is_cancelled;
+	place.pause = work->is_bulk && !work->is_urgent ? write_pause : NULL;
+	place.pause_context = &(struct pauses){files->queue, job, 0};
 	reason_set(&hint, 0, "; free some disk space in %.200s, or choose another directory with %s when the daemon "
 			     "starts",
 		   place.state_dir, place.runtime_dir ? "EMAD_STATE_DIR" : "--state-dir or state-dir=");
@@ -211,6 +229,8 @@ void files_submit(struct files *files, struct store_job *job)
 	if (job->kind == JOB_NOTE_READS && job->reads_action != READS_CREATE)
 		key = "%reads";
 	job->work = (struct work){.run = job_run, .done = job_done, .key = key, .is_bulk = writes};
+	/* A write that is repeated needs the deletions before it. */
+	job->work.is_urgent = job->is_urgent && job->repeat_count == 0;
 	work_queue_submit(renews ? files->renewals : files->queue, &job->work);
 }
 

@@ -2,7 +2,8 @@
  * The threads that run disk jobs (daemon/core/store/job.h): a disk may take minutes over an fsync, and the loop must not wait.
  *
  * The jobs of one base name run one after the other, in the order of submission. One thread of low priority does the writes of all
- * names. Further threads start when other jobs would have to wait behind those, and when the daemon ends.
+ * names. Further threads start when other jobs would have to wait behind those, and when the daemon ends. Only an
+ * urgent write overtakes: it runs between two chunks of another write, on that one's thread.
  * Renewals of claims have a thread of their own.
  *
  *     files.c -> checkpoint.c   writes checkpoints              runs.c       restores, removes and recognizes whole runs

@@ -97,6 +97,8 @@ static int chunk_write(struct writer *writer, struct reason *reason)
 		return direct_end(writer, reason);
 	if (writer->direct)
 		left -= left % DIRECT_UNIT_BYTES;
+	if (place->pause)
+		place->pause(place->pause_context);
 	bytes = files_pace_wait(place->pace, place->calls, left < CHUNK_BYTES ? left : CHUNK_BYTES);
 	if (atomic_load_explicit(place->abandons, memory_order_relaxed))
 		return reason_set(reason, STATUS_ESHUTDOWN, "the daemon stopped while '%s' was being written",

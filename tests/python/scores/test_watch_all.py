@@ -254,25 +254,26 @@ def test_an_evaluation_over_tcp_may_outlast_the_keepalive(emactl, tmp_path):
 
 
 @contextlib.contextmanager
-def gated_disk(emactl, directory, settings=""):
+def gated_disk(emactl, directory, settings="", count=2, profiles=RAW):
     """Yields a client, a trainer at step 10, its watch, and a file that holds the daemon's writes up from then on."""
     library, gate = directory / "write_gate.so", directory / "disk-gate"
     subprocess.run(["cc", "-shared", "-fPIC", SUPPORT / "write_gate.c", "-o", library], check=True)
     daemon = DaemonProcess(directory, settings)
     daemon.start(under=["env", f"LD_PRELOAD={library}", f"WRITE_GATE={gate}", "ASAN_OPTIONS=verify_asan_link_order=0"])
     try:
-        with emad.Client(daemon.url) as client, client.trainer("net", weights(0), profiles=RAW) as trainer:
-            push(trainer, range(1, 11))
+        with emad.Client(daemon.url) as client, client.trainer("net", weights(0, count), profiles=profiles) as trainer:
+            push(trainer, range(1, 11), count)
             watch = Watch(emactl, daemon.url, "net", directory)
+            client.checkpoint("net")
             gate.touch()
-            yield client, trainer, watch, gate
+            yield daemon, client, trainer, watch, gate
     finally:
         daemon.kill()
 
 
 @pytest.mark.long
 def test_a_slow_disk_holds_up_only_the_update_after_a_due_one_that_cannot_be_written(emactl, tmp_path):
-    with gated_disk(emactl, tmp_path) as (client, trainer, watch, gate):
+    with gated_disk(emactl, tmp_path) as (_, client, trainer, watch, gate):
         push(trainer, range(11, 31))  # Step 20 is being written meanwhile.
         trainer.push(31, weights(31))
         with pytest.raises(emad.TimeoutError):
@@ -284,16 +285,57 @@ def test_a_slow_disk_holds_up_only_the_update_after_a_due_one_that_cannot_be_wri
 
 
 @pytest.mark.long
-def test_a_due_version_does_not_wait_for_a_periodic_checkpoint(emactl, tmp_path):
-    with gated_disk(emactl, tmp_path, "[checkpoint]\ncheckpoint-updates=6\n") as (client, trainer, watch, gate):
-        push(trainer, range(11, 20))
-        wait_until(lambda: gate.stat().st_size, "the checkpoint's first write")
-        push(trainer, [20])
+@pytest.mark.parametrize("other", ["periodic", "requested", "snapshot", "another run's"])
+def test_other_writes_pause_for_a_due_version_and_still_end(emactl, tmp_path, monkeypatch, other):
+    def let_one_chunk_pass():
+        (tmp_path / "next-gate").touch()
+        (tmp_path / "next-gate").replace(gate)
+        wait_until(lambda: gate.stat().st_size, "the next chunk")
+
+    def is_written(step):
+        return any(tmp_path.glob(f"state/checkpoints/net@{step}/0*"))
+
+    count = 10 * 2**20  # A write has ten chunks, and moves an eighth of its bytes between two pauses.
+    monkeypatch.setenv("WRITE_GATE_SPARES", "net@")
+    settings = "[limits]\nslots=3\n" + "[checkpoint]\ncheckpoint-updates=9\n" * (other == "periodic")
+    profiles = {"ema": RAW["ema"] + ",snapshot=19" * (other == "snapshot")}
+    owner, asking = "other" if other == "another run's" else "net", None
+    with gated_disk(emactl, tmp_path, settings, count, profiles) as (daemon, client, trainer, watch, gate):
+        push(trainer, range(11, 20), count)
+        if owner == "other":
+            with client.trainer(owner, weights(0, count), profiles=RAW) as second:
+                push(second, [19], count)
+        elif other == "requested":
+            asking = subprocess.Popen([emactl, "--socket", daemon.url, "checkpoint", "net"])
+        wait_until(lambda: gate.stat().st_size, "the other write")
+        push(trainer, [20], count)
+        let_one_chunk_pass()
+        assert is_written(20)
+        push(trainer, range(21, 31), count)
+        let_one_chunk_pass()
+        assert not is_written(30)
+        let_one_chunk_pass()
+        assert is_written(30)
+        push(trainer, range(31, 36), count)
         gate.unlink()
-        wait_until(lambda: 20 in kept(client, "net"), "the version")
-        assert not any(10 < row["step"] < 20 for row in client.history("net")["generations"])
+        assert not asking or asking.wait(WAIT_SECONDS) == 0
+        stored = client.history(owner)["snapshots" if other == "snapshot" else "generations"]
+        assert 19 in [row["step"] for row in stored]
         trainer.close()
-        assert watch.finish() == (own([10, 20]), [])
+        assert watch.finish() == (own([10, 20, 30, 35]), [])
+        assert subprocess.run([emactl, "verify", tmp_path / "state"], check=False).returncode == 0
+
+
+@pytest.mark.long
+def test_a_periodic_checkpoint_begins_between_two_due_versions(emactl, tmp_path):
+    with gated_disk(emactl, tmp_path, "[checkpoint]\ncheckpoint-updates=15\n") as (_, client, trainer, watch, gate):
+        push(trainer, range(11, 31))  # Step 20 is being written, and step 30 follows at once.
+        trainer.push(31, weights(31))
+        gate.unlink()
+        push(trainer, [32])
+        assert [row["step"] for row in client.history("net")["generations"]] == [30, 10]
+        trainer.close()
+        assert watch.finish() == (own([10, 20, 30, 32]), [])
 
 
 def test_closing_the_client_ends_a_watch(daemon, client, name):

@@ -30,7 +30,7 @@ enum plan_action {
 	PLAN_DISPLACE, /* renames `checkpoint` to "....old-TIME" */
 	PLAN_THIN,     /* deletes `checkpoint`, after marking `heir` if there is one */
 	PLAN_IDENTIFY, /* adds `run.id` to the manifest of `checkpoint` */
-	PLAN_RESCORE,  /* gives the manifest of `heir` the scores that `checkpoint` has up to its step */
+	PLAN_RESCORE,  /* gives the manifest of `heir` the scores that `checkpoint` has */
 	PLAN_MOVE,     /* moves `checkpoint` into `target`, which is created if necessary */
 	PLAN_RENAME,
 	PLAN_EXCHANGE,

@@ -13,6 +13,7 @@
 #include "daemon/core/model/average_id.h"
 #include "daemon/core/model/generation_text.h"
 #include "daemon/core/model/scores.h"
+#include "daemon/core/store/job.h"
 #include "daemon/io/store/read.h"
 #include "daemon/io/store/write.h"
 #include "proto/util/array.h"
@@ -288,17 +289,59 @@ int files_checkpoint_scores_set(const struct files_place *place, int directory, 
 	return code;
 }
 
+static int score_add(struct model_facts *facts, struct job_save *save, struct reason *reason)
+{
+	const struct best_score *given = &save->score;
+	struct scores *scores = facts_scores(facts);
+	const enum score_direction direction = scores_direction(scores, given->name);
+	struct score score = {
+		.name = given->name,
+		.profile = given->profile,
+		.step = given->step,
+		.version = given->version,
+		.value = given->value,
+		.is_lower_better = given->is_undirected ? direction == SCORE_LOWER : given->is_lower_better,
+		.is_undirected = given->is_undirected && direction == SCORE_UNKNOWN,
+	};
+	bool has_changed;
+	int code = scores ? scores_put(scores, &score, &has_changed, reason) : -ENOMEM;
+
+	if (!code && save->writer != 0 && !scores_keep(scores, given->step))
+		code = scores_note_kept(scores, given->step, save->writer);
+	facts->evaluated |= facts->provisional;
+	save->is_best = scores_best(scores, given->name, &score) && score.step == given->step &&
+			strcmp(score.profile, given->profile) == 0;
+	return code;
+}
+
+int files_checkpoint_score_add(const struct files_place *place, int directory, struct job_save *save,
+			       struct reason *reason)
+{
+	struct generation *manifest = calloc(1, sizeof *manifest);
+	int code = manifest ? files_checkpoint_decode(place, directory, &save->name, manifest, reason) : -ENOMEM;
+
+	if (!code)
+		code = score_add(&manifest->facts, save, reason);
+	if (!code)
+		code = manifest_rewrite(place, directory, &save->name, manifest, reason);
+	if (manifest)
+		generation_finish(manifest);
+	free(manifest);
+	return code;
+}
+
 int files_checkpoint_rescore(const struct files_place *place, int directory, const struct generation_name *name,
 			     const struct generation_name *later, struct reason *reason)
 {
 	struct generation *other = calloc(1, sizeof *other);
-	struct kept_version dropped;
+	struct scores *scores = NULL;
 	int code = other ? files_checkpoint_decode(place, directory, later, other, reason) : -ENOMEM;
 
-	while (!code && scores_drop_behind(other->facts.scores, name->step, &dropped))
-		;
-	if (!code && !scores_are_empty(other->facts.scores))
-		code = files_checkpoint_scores_set(place, directory, name, other->facts.scores, reason);
+	if (!code && !scores_are_empty(other->facts.scores)) {
+		scores = scores_copy_ahead(other->facts.scores, &other->facts.lineage, name->step, later->step);
+		code = scores ? files_checkpoint_scores_set(place, directory, name, scores, reason) : -ENOMEM;
+	}
+	scores_destroy(scores);
 	if (other)
 		generation_finish(other);
 	free(other);

@@ -14,6 +14,8 @@
 #include "daemon/io/store/directory.h"
 #include "proto/format/generation.h"
 
+struct job_save;
+
 enum { FILES_ASIDE_NAME_BYTES = GENERATION_DIRECTORY_BYTES + 32 };
 
 /* The file in a checkpoint's directory with which somebody has marked it as staying. */
@@ -88,7 +90,11 @@ int files_checkpoint_identify(const struct files_place *place, int directory, co
 int files_checkpoint_scores_set(const struct files_place *place, int directory, const struct generation_name *name,
 				struct scores *scores, struct reason *reason);
 
-/* Gives a checkpoint the scores that a later one has up to its step, in one step. */
+/* Adds a job's score to a checkpoint's manifest, in one step. */
+int files_checkpoint_score_add(const struct files_place *place, int directory, struct job_save *save,
+			       struct reason *reason);
+
+/* Gives a checkpoint the scores that a later one has, in one step. */
 int files_checkpoint_rescore(const struct files_place *place, int directory, const struct generation_name *name,
 			     const struct generation_name *later, struct reason *reason);
 

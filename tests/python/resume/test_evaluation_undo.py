@@ -7,6 +7,7 @@ import os
 import signal
 import subprocess
 import time
+import warnings
 from concurrent.futures import ThreadPoolExecutor
 
 import emad.torch
@@ -191,6 +192,31 @@ def test_a_state_that_is_ahead_of_the_run_is_undone(own_daemon, client):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("index", [0, 1, 2], ids=["before the run's step", "at it", "ahead of it"])
+def test_the_score_of_a_lost_step_stays_until_training_repeats_it(own_daemon, client, index):
+    def scored_steps():
+        return [row["step"] for row in client.scores("net")["accuracy"]["scores"]]
+
+    training = job(client)
+    states = [training.train(3).saved(), training.train(3).saved()]
+    training.ema.score(accuracy=1)
+    states.append(training.train(3).saved())
+    training.train(3).ema.score(accuracy=0)  # A worse score writes no checkpoint.
+    own_daemon.kill()
+    own_daemon.start()
+    before = state_of(client, "net")
+    assert before["values"][0] == 6 and scored_steps() == [6, 12]
+    with evaluating(own_daemon, [states[index]]) as process:
+        client.checkpoint("net")
+        process.communicate(b"\n")
+    assert state_of(client, "net") == before
+    again = job(client, 1)
+    with load(again, states[index]):
+        again.train(1).ema.flush()
+        assert index == 0 or scored_steps() == [6]
+
+
+@pytest.mark.long
 def test_the_files_of_lost_steps_are_moved_only_once_a_load_is_final(own_daemon, client):
     def snapshots():
         return {row["step"] for row in client.history("net")["snapshots"]}
@@ -322,6 +348,29 @@ def test_the_score_of_another_process_does_not_cancel_the_undo(own_daemon, clien
     if not steps:  # The score is of an earlier step. It stays with the loaded copy, which is archived.
         (_, archived), after["archived"] = after["archived"][0], after["archived"][1:]
         assert archived["scores"]["recall"] == [(3, 1)] and archived["best"]["recall"][0] == 3
+    assert after == before
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_announced", [False, True])
+@pytest.mark.parametrize("loaded", ["an earlier step", "another run"])
+def test_a_late_score_reaches_the_run_that_a_load_has_displaced(own_daemon, client, loaded, is_announced):
+    other, own = attempt(client, 2)[0], attempt(client, 1)[0]
+    before = state_of(client, "net")
+    with emad.Client(own_daemon.url) as evaluator, warnings.catch_warnings():
+        warnings.simplefilter("error", emad.MetricWarning)
+        views = evaluator.watch("net", score=is_announced)
+        view = next(views)
+        with evaluating(own_daemon, [other if loaded == "another run" else own]) as process:
+            archived = f"net@run-{before['run']['id']}"
+            assert "recall" not in client.scores(archived)
+            view.score(recall=1)
+            assert "recall" in client.scores(archived) and "recall" not in client.scores("net")
+            own_daemon.kill()
+            process.kill()
+        own_daemon.start()
+    after = state_of(client, "net")
+    assert after["scores"].pop("recall") == [(9, 1)] and after["best"].pop("recall")[0] == 9
     assert after == before
 
 

@@ -1,7 +1,7 @@
 /*
  * Backlogs: an evaluator that skips no version has each due one written as a scored version (scored.h), which then
- * stays on disk until the evaluator has passed its step. Other writes pause for it (io/store/files.c), because an update
- * may need its slot, and waits if the next version is due before it is written.
+ * stays on disk until the evaluator has passed its step. Other writes pause for it (io/store/files.c), because an
+ * update may need its slot, and waits if the next version is due before it is written.
  *
  * A backlog belongs to a name, so it may precede its run, and to a connection, so it ends with its evaluator. It is
  * stored nowhere: the evaluator repeats its request, which makes it again. It has no list of what was missed either,

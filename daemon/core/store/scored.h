@@ -66,7 +66,8 @@ bool scored_settle(struct service *service, const struct instant *now, struct mo
 
 /*
  * Drops the scores and versions of steps that a crash has lost, and that are not in the past of the run's new version
- * at `step`. A checkpoint follows at once, and the versions are deleted even if it fails.
+ * at `step`. A checkpoint follows at once, and the versions are deleted even if it fails. Later steps keep theirs while
+ * the load may be undone.
  */
 void scored_follow(struct service *service, const struct instant *now, struct model *model, uint64_t step);
 

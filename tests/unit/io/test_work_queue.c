@@ -47,14 +47,20 @@ static void job_drop(void *context, struct work *work)
 	sem_post(context);
 }
 
-static void submit(int number, const char *key, bool is_bulk, sem_t *waits_for)
+static void submit_as(int number, struct work work, sem_t *waits_for)
 {
 	struct job *job = malloc(sizeof *job);
 
 	ck_assert_ptr_nonnull(job);
-	*job = (struct job){.number = number, .waits_for = waits_for};
-	job->work = (struct work){.run = job_run, .done = job_done, .drop = job_drop, .key = key, .is_bulk = is_bulk};
+	*job = (struct job){.work = work, .number = number, .waits_for = waits_for};
+	job->work.done = job_done;
+	job->work.drop = job_drop;
 	work_queue_submit(queue, &job->work);
+}
+
+static void submit(int number, const char *key, bool is_bulk, sem_t *waits_for)
+{
+	submit_as(number, (struct work){.run = job_run, .key = key, .is_bulk = is_bulk}, waits_for);
 }
 
 static void wait_done(int count)
@@ -138,6 +144,44 @@ START_TEST(bulk_work_gets_a_helper_only_for_what_follows_it_or_when_hastened)
 }
 END_TEST
 
+static void yielding_run(void *context, struct work *work)
+{
+	job_run(context, work);
+	(void)work_queue_yield(queue, work);
+}
+
+static void begun_run(void *context, struct work *work)
+{
+	sem_post(context);
+	job_run(context, work);
+}
+
+START_TEST(urgent_work_overtakes_at_a_yield_unless_another_thread_has_its_key)
+{
+	static const int order[] = {3, 5, 0, 2, 1, 4};
+	sem_t other_gate;
+
+	start(true);
+	ck_assert_int_eq(sem_init(&other_gate, 0, 0), 0);
+	submit_as(0, (struct work){.run = yielding_run, .key = "a", .is_bulk = true}, &gate);
+	submit_as(1, (struct work){.run = begun_run, .key = "b"}, &other_gate);
+	sem_wait(&dropped);
+	submit(2, "a", true, NULL);
+	for (int i = 0; i < 3; i++) {
+		const char *const keys[] = {"a", "b", "c"};
+		const struct work urgent = {.run = job_run, .key = keys[i], .is_bulk = true, .is_urgent = true};
+
+		submit_as(3 + i, urgent, NULL);
+	}
+	sem_post(&gate);
+	wait_done(4);
+	sem_post(&other_gate);
+	wait_done(6);
+	ck_assert_mem_eq(done_numbers, order, sizeof order);
+	ck_assert(work_queue_stop(queue, UINT32_MAX));
+}
+END_TEST
+
 START_TEST(the_end_leaves_behind_what_hangs)
 {
 	const int count = WORK_QUEUE_HELPER_COUNT_MAX + 5;
@@ -163,6 +207,7 @@ int main(void)
 	tcase_add_loop_test(tcase, more_work_than_threads_takes_turns, 0, 2);
 	tcase_add_test(tcase, work_of_one_key_runs_in_order);
 	tcase_add_test(tcase, bulk_work_gets_a_helper_only_for_what_follows_it_or_when_hastened);
+	tcase_add_test(tcase, urgent_work_overtakes_at_a_yield_unless_another_thread_has_its_key);
 	tcase_add_loop_test(tcase, the_end_leaves_behind_what_hangs, 0, 2);
 	return run_suite(suite_of(tcase));
 }

@@ -16,7 +16,9 @@ from .pusher import Pusher
 from .source import WeightSource
 
 _TEACHER_GAPS = 2, 8  # A module that is asked for again within so many updates and optimizer steps keeps its memory.
-_TEST_GAP = 64  # After so many updates, a module is tested again although its holder seems to remain.
+# A module is tested again although its holder seems to remain, at gaps that double up to so many updates. A garbage
+# collection during a test may have removed the holder before its references were counted.
+_TEST_GAP_MAX = 64
 _COLLECTED_BYTES_MIN = 1 << 20  # A smaller module is not worth a garbage collection.
 
 
@@ -33,7 +35,7 @@ class Holding:
         self._is_pinned = False  # Whether compiled code or a CUDA graph may use the module without holding it.
         self._graphs: object = None  # graph_marks() when the module got its memory.
         self._holder: Holder | None = None
-        self._next_test, self._may_collect = 0, False
+        self._next_test, self._test_gap, self._may_collect = 0, 1, False
         self._hook, self._hooks = Hook(on_training, weakly(self._on_hook_traced)), Hooks()
         self._is_hook_traced = False
         self._hooked_at = self._freed_at = -1, -1
@@ -60,7 +62,7 @@ class Holding:
 
     def on_memory(self, mirror: Mirror) -> None:
         """Called when a new or freed module is filled."""
-        self._holder, self._is_pinned, self._graphs = None, False, graph_marks()
+        self._holder, self._test_gap, self._is_pinned, self._graphs = None, 1, False, graph_marks()
         self._may_collect = sum(local_part(one.raw()).nbytes for one in mirror.places) >= _COLLECTED_BYTES_MIN
 
     def on_freed(self) -> None:
@@ -95,7 +97,8 @@ class Holding:
 
     def _test(self, mirror: Mirror) -> None:
         self._holder = None  # It refers to a part of the module.
-        self._holder, self._next_test = mirror.holder(self.owners), self._pusher.calls + _TEST_GAP
+        self._holder, self._next_test = mirror.holder(self.owners), self._pusher.calls + self._test_gap
+        self._test_gap = min(2 * self._test_gap, _TEST_GAP_MAX)
         if self._holder is not None:
             self._holder.remains()
 

@@ -6,6 +6,7 @@ As a program this file is one rank.
 import copy
 import itertools
 import sys
+import time
 from unittest import mock
 
 import emad
@@ -144,20 +145,27 @@ def loaded_by_rank_0_first(prefix, kind, is_new_job, way):
     ema.close()
 
 
-def skips_steps(prefix, first):
+def skips_steps(prefix, first, is_held):
     """The script leaves steps out. Rank `first` updates before the other, which has not heard of the new count yet."""
     rank, inner = torch.distributed.get_rank(), torch.nn.Linear(4, 4)
     model = torch.nn.parallel.DistributedDataParallel(inner)
-    with emad.torch.ModelEmaV3(model, use_warmup=True, name=f"{prefix}-skips-{first}") as ema:
-        for step in (1, 2, 5, 6, 20, 40):
-            expected = ema.module.weight.detach().clone()
+    with emad.torch.ModelEmaV3(model, use_warmup=True, name=f"{prefix}-skips-{first}-{is_held}") as ema:
+        expected, held = inner.weight.detach().clone(), ema.module if is_held else None
+        for step in (1, 2, 5, 6, 20, 21, 22, 40, 60):
             torch.nn.init.constant_(inner.weight, step)
-            for turn in (first, 1 - first):
+            if is_held:  # A replica's update() may wait for rank 0's, to make the module current.
+                torch.distributed.barrier()
+                time.sleep(0.2 * (rank != first))
+                ema.update(model, step=step)
+            for turn in () if is_held else (first, 1 - first):
                 torch.distributed.barrier()
                 if rank == (turn if step > 1 else turn ^ first):  # rank 0 opens the run
                     ema.update(model, step=step)
             expected.lerp_(inner.weight.detach(), 1 - ema.get_decay(step))
-            torch.testing.assert_close(ema.module.weight, expected)
+            if is_held:
+                torch.testing.assert_close(held.weight, expected)
+            with ema.average_parameters(model):
+                torch.testing.assert_close(inner.weight, expected)
         torch.distributed.barrier()
 
 
@@ -175,8 +183,8 @@ def test_any_order_gives_one_ema(daemon, name):
 
 if __name__ == "__main__":
     torch.distributed.init_process_group("gloo")
-    for first in range(2):
-        skips_steps(sys.argv[1], first)
+    for case in itertools.product(range(2), (False, True)):
+        skips_steps(sys.argv[1], *case)
     for case in itertools.product(MAKERS, ("before", "wrapper", "module"), ("all", "rank0"), ("wrapper", "module")):
         train(sys.argv[1], *case)
     each_its_own(sys.argv[1])

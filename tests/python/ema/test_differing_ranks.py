@@ -12,6 +12,7 @@ import emad.torch
 import pytest
 import torch
 import torch.distributed as dist
+from emad._ema import replica_weights
 from emad._ranks import rendezvous
 from torch.nn.parallel import DistributedDataParallel
 
@@ -182,6 +183,20 @@ def equal_ranks_that_write_to_the_average(rank):
     job.close()
 
 
+@mock.patch.multiple(replica_weights, _FIRST_SECONDS=3600, _LATER_SECONDS=3600)
+def only_rank_0_loads(rank):
+    job = Job("ModelEMA", Net(), name="saved").train(12)
+    state, wanted = copy.deepcopy(job.ema.state_dict()), job.wanted
+    job.close()
+    job = Job("ModelEMA", job.net, name="loaded")
+    job.wanted = wanted
+    if rank == 0:
+        job.ema.load_state_dict(state)
+    dist.barrier()
+    job.train(5).check_module()
+    job.close()
+
+
 def an_ensemble(rank):
     job = Job("ModelEmaV3", Net(seed=rank), is_wrapped=False, name="ensemble")
     if rank:
@@ -235,6 +250,7 @@ if __name__ == "__main__":
             equal_ranks_that_clip_after_the_update()
             equal_ranks_that_write_to_the_average(dist.get_rank())
         case "start":
+            only_rank_0_loads(dist.get_rank())
             an_ensemble(dist.get_rank())
             an_average_without_its_count()
     dist.destroy_process_group()

@@ -25,6 +25,7 @@ from .session import Session
 
 _UPDATES_MIN, _UPDATES_MAX = 3, 10  # More than the minimum are compared while the learning rate is 0.
 _FIRST_SECONDS, _LATER_SECONDS = 60.0, 10.0  # A script may let the writer update only after this rank.
+_COUNT = "emad.updates"  # The key of the update count among the checksums.
 _NORM_TOLERANCE = 1e-5  # The daemon sums the squares in float32.
 _CHECK_PERIOD = 16  # A module that is read at each step is checked once in so many updates.
 
@@ -55,11 +56,13 @@ class ReplicaWeights:
         self._places = {canonical_name(one.name): one for one in places if _is_compared(one)}
         before, self._sums = self._sums, self._checksums()
         was_trained, self._is_trained = self._is_trained, self._is_trained or before not in ({}, self._sums)
-        topic, seconds = f"{call}/{session.record.count.updates}", _LATER_SECONDS if before else _FIRST_SECONDS
-        theirs = replicas.exchange_sums(topic, self._sums, seconds)
+        mine = {**self._sums, _COUNT: session.record.count.updates}
+        theirs = replicas.exchange_sums(str(call), mine, _LATER_SECONDS if before else _FIRST_SECONDS)
         is_enough = call + 1 >= (_UPDATES_MIN if self._is_trained else _UPDATES_MAX)
         self._is_early = theirs is not None and not is_enough
-        differing = {name for name, total in (theirs or {}).items() if self._sums.get(name, total) != total}
+        if theirs is None or theirs[_COUNT] != mine[_COUNT]:  # The writer has loaded or updated alone.
+            return {}
+        differing = {name for name, total in theirs.items() if mine.get(name, total) != total}
         if not was_trained and self._is_other_model(differing, target):
             self._is_early = False
             raise ManifestError(

@@ -206,21 +206,29 @@ void work_queue_submit(struct work_queue *queue, struct work *work)
 	pthread_mutex_unlock(&queue->lock);
 }
 
+/* The first urgent work that the thread with this key may run. */
+static struct work *first_urgent(const struct work_queue *queue, const char *key)
+{
+	struct work *work;
+
+	TAILQ_FOREACH (work, &queue->queued, link)
+		if (work->is_urgent && (is_same_key(work->key, key) || !is_key_running(queue, work->key)))
+			return work;
+	return NULL;
+}
+
 bool work_queue_yield(struct work_queue *queue, const struct work *running)
 {
 	struct thread *thread = queue->threads;
 	bool has_yielded = false;
-	struct work *work;
 
 	pthread_mutex_lock(&queue->lock);
 	while (thread->key != running->key)
 		thread++;
 	/* The count ends the pause even if urgent work keeps coming. */
 	for (uint32_t left = queue->queued_count; left > 0 && queue->state == QUEUE_OPEN; left--) {
-		TAILQ_FOREACH (work, &queue->queued, link)
-			if (work->is_urgent &&
-			    (is_same_key(work->key, running->key) || !is_key_running(queue, work->key)))
-				break;
+		struct work *work = first_urgent(queue, running->key);
+
 		if (!work)
 			break;
 		thread->paused_key = running->key;

@@ -19,7 +19,7 @@ import emad.torch
 import torch.distributed as dist
 from conftest import IMPORT_PATH
 from devices import DEVICE
-from emad._ema import topology
+from emad._ema import replica_weights, topology
 from emad._group import copies
 from emad._push import pace
 from nodes import running_nodes
@@ -28,6 +28,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 device = devices.device
 PAST = pace.TRIAL_UPDATES + 7
+# In its first updates a replica waits for rank 0's checksums, which is in vain where rank 0 updates later or never.
+without_checksums = mock.patch.multiple(replica_weights, _FIRST_SECONDS=0, _LATER_SECONDS=0)
 
 
 @need_gloo
@@ -122,6 +124,7 @@ def several_emas_are_updated_in_any_order(rank):
     dist.barrier()
 
 
+@without_checksums
 def the_numbers_of_updates_differ(rank):
     # Another node's copy of the EMA waits for a rank 0 that is measuring, because it must average the same steps.
     places = [DEVICE, "cpu"] if sys.argv[1] == "1" else ["cpu"]
@@ -136,6 +139,7 @@ def the_numbers_of_updates_differ(rank):
             dist.barrier()
 
 
+@without_checksums
 def rank_0_is_later_than_any_time_limit(rank):
     with new_ema(model := replica(), "late") as ema, mock.patch.object(copies, "_NOTE_SECONDS_MIN", 0):
         for turn in 1, 0:
@@ -153,6 +157,7 @@ def rank_0_is_later_than_any_time_limit(rank):
             assert ema.every == 5
 
 
+@without_checksums
 def a_replica_that_is_ahead_reads_the_last_copied_step(rank):
     with new_ema(model := replica(), "ahead") as ema:
         for turn in (1, 0) if sys.argv[1] == "1" else (rank,):
@@ -172,6 +177,7 @@ def the_ema_is_on_rank_0_alone(rank):
 
 if __name__ == "__main__":
     copies._NOTE_SECONDS_MIN = topology.OTHERS_SECONDS = 3600
+    replica_weights._FIRST_SECONDS = replica_weights._LATER_SECONDS = 3600
     devices.join_ranks(DEVICE)
     for case in (
         one_stage_is_on_the_cpu,

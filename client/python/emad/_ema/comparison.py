@@ -81,7 +81,7 @@ class Comparison:
             own = [(one.table[one.key], stepper.own[one.name]) for one in mirror.places if one.name in stepper.own]
             differing.clear()
             for tensor, value in self._sent(mirror, view) + own:
-                if not (differing.get(_storage_of(tensor)) or _are_equal(tensor, value)):
+                if not (_are_equal(tensor, value) or differing.get(_storage_of(tensor))):
                     differing[_storage_of(tensor)] = self._is_written(tensor, value)
 
         has_version = mirror.key != (0, 0) and self._reader.read(None, compare, is_alone=True)[:2] == mirror.key

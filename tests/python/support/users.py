@@ -1,10 +1,13 @@
 """Peers of several users of one host, and accounts that a test may change. It takes root to be somebody else."""
 
+import builtins
 import os
 import socket
 import struct
-from contextlib import contextmanager
+import sys
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from conftest import WAIT_SECONDS
@@ -17,13 +20,27 @@ ALICE, BOB, CAROL = 2001, 2002, 2003
 
 @contextmanager
 def as_user(uid: int):
-    """What is connected meanwhile belongs to that user."""
+    """What is connected meanwhile belongs to that user.
+
+    Modules are still imported as root: the interpreter may lie in root's home, and Python remembers a missing codec.
+    """
+    with _as(uid), mock.patch.object(builtins, "__import__", _import_as_root):
+        yield
+
+
+@contextmanager
+def _as(uid: int):
     before = os.geteuid()
     os.seteuid(uid)
     try:
         yield
     finally:
         os.seteuid(before)
+
+
+def _import_as_root(name, *arguments, real=builtins.__import__, **options):
+    with nullcontext() if name in sys.modules else _as(os.getuid()):
+        return real(name, *arguments, **options)
 
 
 class User(Peer):

@@ -80,13 +80,19 @@ struct pauses {
 	uint64_t next_bytes; /* that the job must have moved before it pauses again */
 };
 
+/* An urgent job runs on the thread of the write that pauses for it. */
+static _Thread_local uint64_t paused_bytes;
+
 static void write_pause(void *context)
 {
 	struct pauses *pauses = context;
-	const uint64_t moved_bytes = atomic_load_explicit(&pauses->job->moved_bytes, memory_order_relaxed);
+	const uint64_t moved_bytes = atomic_load_explicit(&pauses->job->moved_bytes, memory_order_relaxed),
+		       all_bytes = store_job_bytes(pauses->job);
 
+	paused_bytes = all_bytes > moved_bytes ? all_bytes - moved_bytes : 0;
 	if (moved_bytes >= pauses->next_bytes && work_queue_yield(pauses->queue, &pauses->job->work))
-		pauses->next_bytes = moved_bytes + store_job_bytes(pauses->job) / PAUSE_COUNT_MAX;
+		pauses->next_bytes = moved_bytes + all_bytes / PAUSE_COUNT_MAX;
+	paused_bytes = 0;
 }
 
 static void job_run(void *context, struct work *work)
@@ -100,6 +106,7 @@ static void job_run(void *context, struct work *work)
 	place.moved_bytes = &job->moved_bytes;
 	place.room = &job->room;
 	place.is_cancelled = &job->is_cancelled;
+	place.paused_bytes = paused_bytes;
 	place.pause = work->is_bulk && !work->is_urgent ? write_pause : NULL;
 	place.pause_context = &(struct pauses){files->queue, job, 0};
 	reason_set(&hint, 0, "; free some disk space in %.200s, or choose another directory with %s when the daemon "

@@ -35,9 +35,12 @@ static bool free_measure(const struct files_place *place, int fd, struct job_roo
 {
 	struct statvfs disk;
 
-	return place->calls->fstatvfs && place->calls->fstatvfs(fd, &disk) == 0 && disk.f_blocks != 0 &&
-	       !__builtin_mul_overflow(disk.f_bavail, disk.f_frsize, &room->free_bytes) &&
-	       !__builtin_mul_overflow(disk.f_blocks, disk.f_frsize, &room->size_bytes);
+	if (!place->calls->fstatvfs || place->calls->fstatvfs(fd, &disk) != 0 || disk.f_blocks == 0 ||
+	    __builtin_mul_overflow(disk.f_bavail, disk.f_frsize, &room->free_bytes) ||
+	    __builtin_mul_overflow(disk.f_blocks, disk.f_frsize, &room->size_bytes))
+		return false;
+	room->free_bytes -= room->free_bytes < place->paused_bytes ? room->free_bytes : place->paused_bytes;
+	return true;
 }
 
 void files_room_read(const char *path, struct disk_facts *facts)

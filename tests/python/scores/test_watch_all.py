@@ -17,7 +17,7 @@ from conftest import BUILD, ROOT, SUPPORT, WAIT_SECONDS, DaemonProcess, on_termi
 from joined_runs import NAME, STEPS, Cluster, shard_of, steps_at
 from life_cycle_checks import wait_until
 from ports import free_port
-from tight_disk import Disk
+from tight_disk import VERSION, Disk
 
 RAW = {"ema": "constant:decay=0"}
 LAST_VALUE = "$(tail -c4 {file} | od -An -tf4)"
@@ -254,12 +254,13 @@ def test_an_evaluation_over_tcp_may_outlast_the_keepalive(emactl, tmp_path):
 
 
 @contextlib.contextmanager
-def gated_disk(emactl, directory, settings="", count=2, profiles=RAW):
+def gated_disk(emactl, directory, settings="", count=2, profiles=RAW, state=None):
     """Yields a client, a trainer at step 10, its watch, and a file that holds the daemon's writes up from then on."""
     library, gate = directory / "write_gate.so", directory / "disk-gate"
     subprocess.run(["cc", "-shared", "-fPIC", SUPPORT / "write_gate.c", "-o", library], check=True)
     daemon = DaemonProcess(directory, settings)
-    daemon.start(under=["env", f"LD_PRELOAD={library}", f"WRITE_GATE={gate}", "ASAN_OPTIONS=verify_asan_link_order=0"])
+    variables = f"LD_PRELOAD={library}", f"WRITE_GATE={gate}", "ASAN_OPTIONS=verify_asan_link_order=0"
+    daemon.start(state, under=["env", *variables])
     try:
         with emad.Client(daemon.url) as client, client.trainer("net", weights(0, count), profiles=profiles) as trainer:
             push(trainer, range(1, 11), count)
@@ -284,14 +285,15 @@ def test_a_slow_disk_holds_up_only_the_update_after_a_due_one_that_cannot_be_wri
         assert watch.finish() == (own(range(10, 51, 10)), [])
 
 
+def let_one_chunk_pass(gate):
+    gate.with_name("next-gate").touch()
+    gate.with_name("next-gate").replace(gate)
+    wait_until(lambda: gate.stat().st_size, "the next chunk")
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("other", ["periodic", "requested", "snapshot", "another run's"])
 def test_other_writes_pause_for_a_due_version_and_still_end(emactl, tmp_path, monkeypatch, other):
-    def let_one_chunk_pass():
-        (tmp_path / "next-gate").touch()
-        (tmp_path / "next-gate").replace(gate)
-        wait_until(lambda: gate.stat().st_size, "the next chunk")
-
     def is_written(step):
         return any(tmp_path.glob(f"state/checkpoints/net@{step}/0*"))
 
@@ -309,12 +311,12 @@ def test_other_writes_pause_for_a_due_version_and_still_end(emactl, tmp_path, mo
             asking = subprocess.Popen([emactl, "--socket", daemon.url, "checkpoint", "net"])
         wait_until(lambda: gate.stat().st_size, "the other write")
         push(trainer, [20], count)
-        let_one_chunk_pass()
+        let_one_chunk_pass(gate)
         assert is_written(20)
         push(trainer, range(21, 31), count)
-        let_one_chunk_pass()
+        let_one_chunk_pass(gate)
         assert not is_written(30)
-        let_one_chunk_pass()
+        let_one_chunk_pass(gate)
         assert is_written(30)
         push(trainer, range(31, 36), count)
         gate.unlink()
@@ -324,6 +326,27 @@ def test_other_writes_pause_for_a_due_version_and_still_end(emactl, tmp_path, mo
         trainer.close()
         assert watch.finish() == (own([10, 20, 30, 35]), [])
         assert subprocess.run([emactl, "verify", tmp_path / "state"], check=False).returncode == 0
+
+
+@pytest.mark.long
+def test_a_due_version_leaves_room_for_the_rest_of_a_paused_write(emactl, tmp_path, monkeypatch):
+    count = 4 * 2**20
+    size = 4 * count / VERSION  # of a version, and with keep-free=1 of the reserve
+    monkeypatch.setenv("WRITE_GATE_SPARES", "net@")
+    with contextlib.closing(Disk(tmp_path, versions=10 * size)) as disk:
+        settings = "[limits]\nslots=3\n[checkpoint]\nkeep-free=1\n"
+        with gated_disk(emactl, tmp_path, settings, count, state=disk.state) as (_, client, trainer, _, gate):
+            push(trainer, range(11, 20), count)
+            with client.trainer("other", weights(0, count), profiles=RAW) as second:
+                push(second, [19], count)
+            wait_until(lambda: gate.stat().st_size, "the other write")
+            disk.leave(2.5 * size)
+            push(trainer, [20], count)
+            let_one_chunk_pass(gate)
+            gate.unlink()
+            assert [row["step"] for row in client.history("other")["generations"]] == [19]
+            client.history("net")  # This waits for the disk jobs before it.
+            assert disk.free() >= size
 
 
 @pytest.mark.long

@@ -81,6 +81,8 @@ $(foreach s,$(shell grep -l '__real_' tests/unit/*.c),$(eval $(patsubst %.c,$(B)
 	grep -l '"$(s:.c=.h)"' tests/unit/*/test_*.c)): private INTERCEPTED += $$(call intercepted,$(s))))
 $(unit_programs): private INTERCEPTED += $(call intercepted,tests/unit/check_changes.c)
 $(B)/tests/integration/emad_scarce: private INTERCEPTED = $(call intercepted,tests/integration/scarce_own.c)
+$(B)/tests/bench/bench_one_worker: private INTERCEPTED = $(call intercepted,tests/bench/bench_one_worker.c)
+$(B)/tests/bench/bench_one_worker: $(B)/daemon/main.o
 
 # ---- running tests: the targets that people call set up the machine, and run `tests-run` with the suites they mean ---
 

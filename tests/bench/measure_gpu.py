@@ -33,7 +33,6 @@ ROOT = Path(__file__).resolve().parents[2]
 sys.path[:0] = [str(ROOT / "client" / "python"), str(ROOT / "tests" / "python")]
 
 import emad.torch
-import rows_workers
 from gpu_trainings import TRAININGS, Training
 from stand import RESULTS, Daemon, processor_name, seconds_of
 
@@ -275,12 +274,8 @@ def report(results: Sequence[Result], emas: Sequence[str], left_out: Sequence[st
         "Each cell has what an EMA adds to the peak of GPU memory after a validation of the averaged module, the time "
         "that it adds to the start, and the time of the first read of that module's weights."
     )
-    workers = [
-        f"- {row.row}: {row.value:.3g} {row.unit}, and {row.peer_value:.3g} with {row.peer}."
-        for row in rows_workers.rows(is_tiny)
-    ]
     parts = [textwrap.fill(about, 120), step_table(results, emas), textwrap.fill(memory, 120)]
-    return "\n\n".join([*parts, memory_table(results, emas), "\n".join([*workers, *left_out])]) + "\n"
+    return "\n\n".join([*parts, memory_table(results, emas), "\n".join(left_out)]).rstrip() + "\n"
 
 
 def write(page: Path, text: str) -> None:

@@ -1,7 +1,7 @@
 """What the daemon makes of idle CPUs while a trainer waits for it, and what that costs a busy neighbor.
 
-The peer is a daemon with a fixed workers=, as many as the default has while nobody waits. On up to four CPUs both are
-the same.
+The peer is a daemon with a fixed workers=, as many as the default has while nobody waits. The default takes all of up
+to four CPUs anyway, so such a host measures bench_one_worker.c, which differs in that number alone.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from stand import Daemon, Goal, Pushed, Row, compared, tensors
+from stand import BUILD, Daemon, Goal, Pushed, Row, compared, tensors
 
 
 @contextlib.contextmanager
@@ -52,14 +52,19 @@ def rates(pushed: Pushed, parameters: int, loaded: Callable[[], float], seconds:
 def rows(quick: bool) -> list[Row]:
     parameters, seconds, round_count = (1 << 20, 0.05, 1) if quick else (1 << 27, 0.6, 3)
     weights, cpu_count, found = tensors(parameters, 100), len(os.sched_getaffinity(0)), []
-    with Daemon() as default, Daemon(workers=(fixed_count := default.client.status()["workers"])) as fixed:
+    program = BUILD / "tests/bench/bench_one_worker" if cpu_count <= 4 else None
+    with (
+        Daemon(program=program) as default,
+        Daemon(workers=(fixed_count := default.client.status()["workers"])) as fixed,
+    ):
         pair, peer = [Pushed(daemon, "net", weights) for daemon in (default, fixed)], f"workers={fixed_count}"
         for count in 0, cpu_count // 2, cpu_count:
             with loaders(count) as loaded:
                 taken = [[rates(pushed, parameters, loaded, seconds) for pushed in pair] for _ in range(round_count)]
             (ours, our_loaders), (theirs, their_loaders) = (zip(*side) for side in zip(*taken))
             what = f"averaging beside {count} busy processes"
-            found.append(compared("workers", what, "G parameters/s", ours, peer, theirs, Goal(least=0.95)))
+            goal = Goal(least=0.95 if count else 1.3)
+            found.append(compared("workers", what, "G parameters/s", ours, peer, theirs, goal))
             if count:
                 what = f"those {count} processes meanwhile"
                 found.append(compared("workers", what, "CPUs", our_loaders, peer, their_loaders, Goal(least=0.95)))

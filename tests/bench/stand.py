@@ -120,6 +120,7 @@ class Daemon:
         http: bool = False,
         limits: str = "",
         more: str = "",
+        program: Optional[Path] = None,
     ):
         """
         keeps: it has a state directory, and writes nothing unless it is asked to.
@@ -141,8 +142,7 @@ class Daemon:
             + ("\n[http]\nhttp-listen=127.0.0.1:0\n" if http else "")
             + more
         )
-        program = os.environ.get("EMAD_DAEMON", str(BUILD / "emad"))
-        self.command = [program, "--config", str(config)]
+        self.command = [str(program or os.environ.get("EMAD_DAEMON", BUILD / "emad")), "--config", str(config)]
         try:
             self._start(self.command)
             self.client = emad.Client(self.url, timeout=60)

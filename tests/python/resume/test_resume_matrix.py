@@ -35,8 +35,13 @@ torch.distributed.destroy_process_group()
 """
 
 
+# The loaded module is freed at the first forward pass, and only the update after it reads n_averaged.
+LATE_COUNT = "AveragedModel-float32-1-1-assignment-absent-single"
+
+
 def marked(case):
-    return pytest.param(case, id=str(case), marks=[] if case in PAIRWISE else [pytest.mark.long])
+    is_quick = case in PAIRWISE or str(case) == LATE_COUNT
+    return pytest.param(case, id=str(case), marks=[] if is_quick else [pytest.mark.long])
 
 
 @pytest.fixture(scope="module")

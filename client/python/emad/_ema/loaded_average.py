@@ -15,10 +15,11 @@ from .._errors import ScheduleError
 from .._models import resemblance
 from .._models.modules import Place, canonical_name
 from .._tensors import local_part
-from .schedules import KeptShares
+from .schedules import KeptShares, decay_at
 from .session import Session
 
 _KEPT_MIN = 0.01  # An update with a lower decay leaves nothing of the average.
+_LATE_UPDATE = 1 << 32  # Every warm-up has ended by then.
 _SAMPLE_VALUES = 1024
 
 _WAYS_OUT = {
@@ -75,9 +76,9 @@ class LoadedAverage:
         """Call it before the first update, when it is decided which run the job continues."""
         session, loaded = self._session, self._loaded or {}
         count, weights = session.record.count, [*self._weights, *self._copied, self._sample_weights()]
-        is_discarded = (
-            count.updates == count.uncounted and KeptShares().of(session.record.specification, 0, 1) < _KEPT_MIN
-        )
+        schedule = session.record.specification
+        is_discarded = count.updates == count.uncounted and KeptShares().of(schedule, 0, 1) < _KEPT_MIN
+        is_discarded = is_discarded and decay_at(schedule, _LATE_UPDATE) >= _KEPT_MIN  # No count helps a decay of 0.
         is_average = bool(loaded) and not any(_are_same(loaded, one) for one in weights)
         # A script may also fill the module with anything, because the first update overwrites it.
         is_alike = sum(resemblance.vote(one, weights[-1].get(name, one[:0])) for name, one in loaded.items()) > 0

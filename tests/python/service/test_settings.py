@@ -70,3 +70,20 @@ def test_the_log_has_the_warning_at_startup_and_after_a_reload(tmp_path):
         process.logged(warnings_of("--config", process.configuration)[0])
     finally:
         process.kill()
+
+
+@pytest.mark.parametrize(("token", "mode"), [("t" * 32, 0o666), ("t" * 32, 0o604), ("short", 0o600), (None, 0)])
+def test_check_config_refuses_the_http_token_that_the_start_refuses(tmp_path, token, mode):
+    file, settings = tmp_path / "http.token", tmp_path / "emad.conf"
+    settings.write_text(f"[http]\nhttp-listen=127.0.0.1:0\nhttp-token-file={file}\n")
+    if token is not None:
+        file.write_text(token)
+        file.chmod(mode)
+    checked = emad("--check-config", settings)
+    assert checked.returncode == 78 and f"http-token-file={file}" in checked.stderr
+    started = emad("--config", settings, "--runtime-dir", tmp_path / "run")
+    assert started.returncode != 0 and checked.stderr.removeprefix("emad: ").strip() in started.stderr
+    file.write_text("t" * 32)
+    file.chmod(0o640)
+    checked = emad("--check-config", settings)
+    assert (checked.returncode, checked.stderr) == (0, "")

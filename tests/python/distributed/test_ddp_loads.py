@@ -154,6 +154,21 @@ def load_after_the_replica_has_updated():
     job.close()
 
 
+def read_between_a_late_load_and_the_update_of_rank_0(way):
+    job, saved = started(way, "training")
+    for rank in (1, 0):
+        if rank == dist.get_rank():
+            job.load(saved["a"][0])
+            if rank == 1:
+                job.update(8)
+        dist.barrier()
+    if dist.get_rank() == 0:
+        time.sleep(0.5)  # Gives a read that does not wait the time to return the loaded values.
+        job.update(8)
+    torch.testing.assert_close(job.read(), (saved["a"][1] + 8) / 2)
+    job.close()
+
+
 def roll_back_to_a_state_that_lacks_its_due_step(late_rank, reads_first):
     """The copy of step 8 has a NaN, so the state of update 9 has the values of step 4."""
     job = Job("ModelEMA", f"net-{next(_numbers)}", every=4, timeout=30)
@@ -254,6 +269,7 @@ def play_loads(way):
                 play(other, start, ORDERS[0])
     if way == "ModelEMA":
         edit_during_training()
+        read_between_a_late_load_and_the_update_of_rank_0(way)
 
 
 @pytest.mark.parametrize(

@@ -75,10 +75,13 @@ Next = Replica | Wait
 def on_note(replica: Replica, news: News) -> Next:
     """The constructor or a read has found a note."""
     # Rank 0 opens the run that it has loaded in its next update, which this rank may have made already.
-    is_outdated = news.is_freed or (news.note.phase == Phase.LOADED.name and news.note.calls < replica.calls)
-    if is_outdated and not (news.is_overdue or _keeps_copy(replica, news.note)):
+    lacks_update = news.note.phase == Phase.LOADED.name and news.note.calls < replica.calls
+    keeps_copy = _keeps_copy(replica, news.note)
+    if lacks_update and not (news.note.has_failed or keeps_copy):
+        return Wait.NOTE
+    if (lacks_update or news.is_freed) and not (news.is_overdue or keeps_copy):
         return Wait.BRIEFLY
-    return _followed(replica, news, _keeps_copy(replica, news.note))
+    return _followed(replica, news, keeps_copy)
 
 
 def on_passing_note(replica: Replica, note: Note) -> Replica:

@@ -110,6 +110,30 @@ def test_a_checkpoint_from_before_the_first_update_needs_no_count(client, kind):
         assert second.train(1).shown() == plain(list(second.model.parameters()))
 
 
+@pytest.mark.parametrize("way", ["fill", "assign", "convert", "write back"])
+def test_a_count_of_0_counts_if_the_script_gives_it(client, way):
+    """SWA before its first epoch: the module has initial weights, and the resumed job was initialized with others."""
+    with (training := job("AveragedModel", client, **DEBIASED)).ema as ema:
+        ema.module.load_state_dict({key: value * 1.1 for key, value in training.model.state_dict().items()})
+        match way:
+            case "fill":
+                ema.n_averaged.fill_(0)
+            case "assign":
+                ema.n_averaged = torch.tensor(0)
+            case "convert":
+                assert not ema.n_averaged
+                ema._apply(torch.clone)  # as to() does
+            case _:
+                dict(ema.named_buffers())["n_averaged"].add_(0)  # as DDP's broadcast does
+        if way in ("fill", "assign"):
+            assert training.train(1).shown() == plain(list(training.model.parameters()))
+        else:
+            with pytest.raises(emad.ScheduleError, match="no update count"):
+                training.train(1)
+            ema.n_averaged = torch.tensor(0)
+            training.update()
+
+
 def test_a_constant_decay_needs_no_count(client):
     weights, average = checkpoint("ModelEmaV3", client, lambda ema: ema.module)
     with (second := job("ModelEmaV3", client)).ema as ema:

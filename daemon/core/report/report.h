@@ -29,6 +29,8 @@ char *report_list(struct service *service, const struct viewer *viewer);
 char *report_list_one(const struct service *service, const struct viewer *viewer, struct text name);
 /* tensors: with a row for each. */
 char *report_show(const struct service *service, const struct viewer *viewer, const struct model *model, bool tensors);
+/* {"norms": {"TENSOR": ["DTYPE", NORM], ...}}: those of the step's snapshot that are known. */
+char *report_norms(const struct model *model, uint64_t step);
 
 /* ---- report_history.c -------------------------------------------------------------------------------------------- */
 

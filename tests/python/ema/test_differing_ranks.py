@@ -2,6 +2,7 @@
 
 import contextlib
 import copy
+import itertools
 import random
 import sys
 import warnings
@@ -12,7 +13,7 @@ import emad.torch
 import pytest
 import torch
 import torch.distributed as dist
-from emad._ema import replica_weights
+from emad._ema import reader, replica_weights
 from emad._ranks import rendezvous
 from torch.nn.parallel import DistributedDataParallel
 
@@ -65,6 +66,16 @@ class Job:
             for average, weight in zip(self.wanted, self.net.parameters()):
                 average.lerp_(weight.detach(), 1 if copies_frozen and not weight.requires_grad else 0.25)
         return self
+
+    def leave_ddp(self, parts):
+        """No collective keeps the ranks in step any more. With the same batches they still stay equal."""
+        self.model = self.net
+        self.batches.manual_seed(dist.get_rank() * parts)
+        return self
+
+    def check_readable(self):
+        self.kind.shown(self.ema)
+        dist.barrier()
 
     def check_module(self):
         torch.testing.assert_close([one.detach() for one in self.kind.shown(self.ema)], self.wanted, rtol=0, atol=2e-6)
@@ -137,25 +148,84 @@ def ranks_that_part_later(rank):
     job.close()
 
 
+def refused(if_differs):
+    if if_differs and dist.get_rank():
+        return pytest.raises(emad.ManifestError, match="differs from rank 0's")
+    return contextlib.nullcontext()
+
+
+def read_on_rank_1(job, differs):
+    job.ema.flush()
+    dist.barrier()
+    if dist.get_rank():
+        with refused(differs):
+            job.kind.shown(job.ema)
+    job.close()
+
+
 def ranks_that_are_not_at_their_last_update(rank):
+    for parts, lead in itertools.product((False, True), (0, 3, 200)):
+        job = Job("ModelEmaV3", Net(), name=f"elsewhere-{parts}-{lead}").train(12).leave_ddp(parts)
+        job.train(5 if rank else 5 + lead).optimizer.step()
+        read_on_rank_1(job, parts)
+
+
+def rank_0_is_behind(rank):
     for parts in (False, True):
-        refused = pytest.raises(emad.ManifestError, match="differs") if parts and rank else contextlib.nullcontext()
-        for is_behind in (False, True):
-            job = Job("ModelEmaV3", Net(), name=f"elsewhere-{parts}-{is_behind}").train(12)
-            job.model = job.net
-            job.batches.manual_seed(rank * parts)
-            job.train(5 if rank or not is_behind else 8).ema.flush()
-            dist.barrier()
-            if is_behind and rank:  # Rank 0 is ahead at both reads, so the first can be judged only afterwards.
+        job = Job("ModelEmaV3", Net(), name=f"behind-{parts}").train(12).leave_ddp(parts)
+        if rank:  # Rank 0 goes on only when the read has begun to wait for it.
+            barriers, await_step = iter([dist.barrier]), reader.await_step
+
+            def wait(*arguments, barriers=barriers, await_step=await_step):
+                next(barriers, int)()
+                await_step(*arguments)
+
+            job.train(5)
+            with mock.patch.object(reader, "await_step", wait), refused(parts):
                 job.kind.shown(job.ema)
+        else:
             dist.barrier()
-            job.train(4 * is_behind).ema.flush()
-            job.optimizer.step()
-            dist.barrier()
-            with refused:
-                job.kind.shown(job.ema)
-            dist.barrier()
-            job.close()
+            job.train(9)
+        dist.barrier()
+        job.close()
+
+
+def ranks_that_have_just_averaged_their_weights():
+    job = Job("ModelEmaV3", Net(), name="local").train(12).leave_ddp(parts=True).train(3)
+    for weight in job.net.parameters():
+        dist.all_reduce(weight.data.mul_(0.5))
+    job.ema.update(job.net)
+    read_on_rank_1(job, differs=True)
+
+
+def large_models(rank):
+    """Only a few small parameters are noted at each update, and a large one in which the ranks part is found later."""
+    for parts, dtype in itertools.product((False, True), (torch.float32, torch.bfloat16)):
+        net = Net()
+        net.large = torch.nn.Parameter(torch.full((1001, 1001), 0.1, dtype=dtype))
+        net.small = torch.nn.ParameterList(torch.ones(40) for _ in range(40))
+        job = Job("ModelEmaV3", net, is_wrapped=False, name=f"large-{parts}-{dtype}").leave_ddp(parts=False).train(12)
+        with mock.patch.object(torch, "_foreach_norm", wraps=torch._foreach_norm) as norms:
+            job.train(20)
+        for call in norms.call_args_list:
+            assert len(call.args[0]) <= 16 and sum(map(torch.numel, call.args[0])) < 1000
+        net.large.data[0] = 1 + rank * parts
+        job.train(61)
+        net.large.data[1] = 0
+        read_on_rank_1(job, parts)
+
+
+def ranks_that_go_back(rank):
+    """The steps come again with other weights. If only rank 0 loads, rank 1 counts other steps until it reads."""
+    for parts, loaders, count in itertools.product((False, True), (1, 2), (3, 15)):
+        job = Job("ModelEMA", Net(), name=f"back-{parts}-{loaders}-{count}").train(6)
+        state = copy.deepcopy(job.ema.state_dict())
+        job.train(6).ema.flush()
+        dist.barrier()
+        if rank < loaders:
+            job.ema.load_state_dict(state)
+        job.train(count).check_readable()
+        read_on_rank_1(job.leave_ddp(parts).train(10), parts)
 
 
 def equal_ranks_that_clip_after_the_update():
@@ -178,8 +248,7 @@ def equal_ranks_that_write_to_the_average(rank):
             with job.ema.average_parameters(job.net):
                 pass
         dist.barrier()
-    job.train(2).kind.shown(job.ema)
-    dist.barrier()
+    job.train(2).check_readable()
     job.close()
 
 
@@ -247,6 +316,10 @@ if __name__ == "__main__":
         case "late":
             ranks_that_part_later(dist.get_rank())
             ranks_that_are_not_at_their_last_update(dist.get_rank())
+            rank_0_is_behind(dist.get_rank())
+            ranks_that_have_just_averaged_their_weights()
+            large_models(dist.get_rank())
+            ranks_that_go_back(dist.get_rank())
             equal_ranks_that_clip_after_the_update()
             equal_ranks_that_write_to_the_average(dist.get_rank())
         case "start":

@@ -66,7 +66,7 @@ class OwnStatistics:
         session, count = self._session, self._session.record.count
         new, self._new = self._new, {}
         if self._is_wanted and session.record.pushed_step == count.updates:
-            self._weights.on_push(self._places)
+            self._weights.on_push()
         if not (self._places or new):
             return
         decay = self._shares.of(session.record.specification, before, count.updates - count.uncounted)

@@ -2,8 +2,12 @@
 
 A forward pass may write to parameters, as that of Embedding(max_norm=), a codebook or ActNorm does. So in the first
 updates that rank, the writer, publishes a checksum of each parameter, and the replicas compare theirs. Later nothing is
-exchanged. A replica notes the norms of its weights at each update, and compares them with the daemon's norms of the
-writer's only when it reads its averaged module.
+exchanged. Only when a replica reads its averaged module does it compare norms with those that the daemon keeps of the
+writer's latest steps.
+
+The replica's norms must date from an update, because a script may write to the weights afterwards, and version counters
+miss writes through .data. Ranks that stop sharing gradients part in all trained parameters, so a few small ones are
+enough at each update, and its cost does not grow with the model.
 """
 
 from __future__ import annotations
@@ -11,10 +15,12 @@ from __future__ import annotations
 import contextlib
 import math
 from collections.abc import Collection
+from itertools import accumulate
 from typing import Any
 
 import torch
 
+from .._connection import link_of
 from .._errors import Error, ManifestError
 from .._group.copies import is_replicated
 from .._models.loading import is_plain
@@ -26,8 +32,13 @@ from .session import Session
 _UPDATES_MIN, _UPDATES_MAX = 3, 10  # More than the minimum are compared while the learning rate is 0.
 _FIRST_SECONDS, _LATER_SECONDS = 60.0, 10.0  # A script may let the writer update only after this rank.
 _COUNT = "emad.updates"  # The key of the update count among the checksums.
-_NORM_TOLERANCE = 1e-5  # The daemon sums the squares in float32.
-_CHECK_PERIOD = 16  # A module that is read at each step is checked once in so many updates.
+_SMALL_COUNT, _SMALL_VALUES = 16, 1 << 16  # The limits of what is noted at each update.
+_ALL_PERIOD = 61  # A prime, so that it also meets the steps of a schedule that averages only every tenth.
+_ROW_VALUES = 128
+_EXACT = {"rel_tol": 1e-5, "abs_tol": 1e-15}  # The daemon sums the squares in float32.
+_ROUNDED = {"rel_tol": 1e-2, "abs_tol": 1e-4}  # With wire= it gets the weights in 16 bits.
+
+type _Norms = dict[tuple[torch.dtype, torch.device], tuple[list[str], list[torch.Tensor]]]
 
 OWN_NAMES = "give each rank's EMA its own name=, such as f'run42/net-{rank}'"
 
@@ -39,10 +50,10 @@ class ReplicaWeights:
         self._places: dict[str, Place] = {}
         self._sums: dict[str, int] = {}  # Those of the last update.
         self._is_trained = False  # Whether the weights have changed between two updates.
-        self._pushed: tuple[int, dict[str, torch.Tensor]] | None = None  # The step, and the norms then.
-        self._ahead: dict[str, Any] = {}  # What the daemon showed at a read, of a step that this rank had not reached.
+        self._smallest: dict[str, Place] = {}
+        self._notes: dict[str, tuple[int, _Norms]] = {}  # Steps that have not been compared yet, and their norms.
+        self._ids = session.record.ids  # The run that those steps belong to.
         self._last_step = 0
-        self._read_at = self._checked_at = -_CHECK_PERIOD
         self.parted = ""
         """The name of a parameter that differs, and whose EMA this rank does not have."""
 
@@ -54,6 +65,7 @@ class ReplicaWeights:
         assert replicas is not None
         places = Places(unwrap(target)).places if isinstance(target, torch.nn.Module) else session.source.places
         self._places = {canonical_name(one.name): one for one in places if _is_compared(one)}
+        self._smallest = _smallest_of(self._places)
         before, self._sums = self._sums, self._checksums()
         was_trained, self._is_trained = self._is_trained, self._is_trained or before not in ({}, self._sums)
         mine = {**self._sums, _COUNT: session.record.count.updates}
@@ -72,71 +84,46 @@ class ReplicaWeights:
             )
         return {name: self._places[name] for name in differing}
 
-    def on_push(self, own: Collection[str]) -> None:
-        """Notes the norms of this update's weights."""
-        step = self._session.record.pushed_step
-        # If a step is repeated, the daemon may still have the norms of its first time.
-        self._pushed = (step, self._norms()) if step > self._last_step else None
-        self._last_step = max(step, self._last_step)
-        # A rollback, which changes the lineage, may have abandoned the step that rank 0 was ahead with.
-        if self._ahead.get("step") == step and self._ahead["lineage"] == self._show().get("lineage"):
-            self._compare(self._ahead, own)
+    def on_push(self) -> None:
+        """Notes the norms of this update's smallest parameters, and now and then those of all."""
+        step, ids = self._session.record.pushed_step, self._session.record.ids
+        if ids != self._ids or step <= self._last_step:  # The writer has loaded a state or rolled back.
+            self._ids, self._notes = ids, {}
+        if step <= self._last_step:  # After an outage, the daemon may have another time of a repeated step.
+            return
+        is_all, self._last_step = step // _ALL_PERIOD > self._last_step // _ALL_PERIOD, step
+        # The update before counts too, because local SGD makes the ranks equal again every few steps.
+        if "last" in self._notes:
+            self._notes["before"] = self._notes.pop("last")
+        self._notes["all" if is_all else "last"] = step, _norms_of(self._places if is_all else self._smallest)
 
     def check(self, own: Collection[str]) -> None:
-        """Raises if a parameter other than `own` is known to differ. Call it when the averaged module is read."""
-        step = self._session.record.pushed_step
-        is_teacher, self._read_at = 0 <= step - self._read_at <= 1, step
-        is_checked = step == self._checked_at or (is_teacher and 0 < step - self._checked_at < _CHECK_PERIOD)
-        if not (self.parted or is_checked) and self._pushed is not None and self._pushed[0] == step:
-            self._checked_at, shown = step, self._show()
-            self._compare(shown, own)
-            if shown.get("step", 0) > step >= self._ahead.get("step", 0):
-                self._ahead = shown
+        """Raises if a parameter other than `own` is known to differ. Call it when the averaged module has been read."""
+        notes, self._notes = self._notes, {}
+        # After a load on rank 0 alone, this rank has counted other steps until it has learned of that.
+        if self._ids == self._session.record.ids:
+            with contextlib.suppress(Error):  # The read itself reports a daemon that has failed.
+                for step, norms in notes.values():
+                    self.parted = self.parted or self._differing(step, norms, own)
         if self.parted:
             raise ManifestError(
                 f"'{self._session.name}': this rank's '{self.parted}' differs from rank 0's, and its averaged module "
                 f"would have rank 0's EMA. Use average_parameters() to get that, or {OWN_NAMES}"
             )
 
-    def _show(self) -> dict[str, Any]:
-        with contextlib.suppress(Error):  # The read itself reports a daemon that has failed.
-            return self._session.show(with_tensors=True) or {}
-        return {}
-
-    def _norms(self) -> dict[str, torch.Tensor]:
-        """Unlike version counters they show writes through .data. They take less time than the writer's snapshot."""
-        groups: dict[torch.dtype, dict[str, torch.Tensor]] = {}
-        for name, place in self._places.items():
-            if place.found() is not None:
-                tensor = place.table[place.key]
-                groups.setdefault(tensor.dtype, {})[name] = tensor
-        norms: dict[str, torch.Tensor] = {}
-        with torch.no_grad():
-            for dtype, group in groups.items():
-                wide = torch.promote_types(dtype, torch.float32)
-                norms.update(zip(group, torch._foreach_norm([*group.values()], dtype=wide)))  # noqa: SLF001
-        return norms
-
-    def _compare(self, shown: dict[str, Any], own: Collection[str]) -> None:
-        """Sets `parted` if the daemon has shown other norms for the step of the last push."""
-        if self._pushed is None or shown.get("step") != self._pushed[0]:
-            return
-        before, now = self._pushed[1], self._norms()
-        for row in shown["tensors"]:
-            if (name := row["name"]) in own or name not in before or name not in now or row.get("norm") is None:
-                continue
-            weight = self._places[name].table[self._places[name].key].detach()
-            norm, tolerance = before[name].item(), _NORM_TOLERANCE
-            # On a CPU, older releases of PyTorch add up the squares in float32, one after the other.
-            if weight.is_cpu and norm == now[name].item():
-                parts = torch.split(weight.flatten(), 1 << 22)  # A float64 copy of a whole tensor would be large.
-                norm = math.hypot(*(float(torch.linalg.vector_norm(one, dtype=torch.float64)) for one in parts))
-            elif weight.is_cpu:
-                tolerance += weight.numel() * torch.finfo(torch.float32).eps / 4
-            is_comparable = math.isfinite(norm) and describe("", weight)[0] == row["dtype"]
-            if is_comparable and not math.isclose(norm, row["norm"], rel_tol=tolerance, abs_tol=1e-15):
-                self.parted = name
-                return
+    def _differing(self, step: int, norms: _Norms, own: Collection[str]) -> str:
+        """Returns the name of a parameter whose norm was not the writer's at that step, or ""."""
+        session = self._session
+        theirs = link_of(session.client).norms(session.name, step)
+        is_rounded = session.options.wire is not None and session.client.is_remote
+        for (dtype, _), (names, values) in norms.items():
+            kind = describe("", torch.empty(0, dtype=dtype, device="cpu"))[0]
+            for name, norm in zip(names, torch.stack(values).tolist()):
+                if name in own or name not in theirs or theirs[name][0] != kind or not math.isfinite(norm):
+                    continue
+                if not math.isclose(norm, theirs[name][1], **_ROUNDED if is_rounded else _EXACT):
+                    return name
+        return ""
 
     def _is_other_model(self, differing: Collection[str], target: Any) -> bool:
         """Whether most trained matrices differ, although no wrapper synchronizes the gradients."""
@@ -160,3 +147,34 @@ def _is_compared(place: Place) -> bool:
     tensor: Any = None if place.is_buffer else place.found()
     is_float = is_plain(tensor) and tensor.is_floating_point() and tensor.element_size() > 1
     return is_float and not (tensor.is_meta or tensor.is_inference())
+
+
+def _smallest_of(places: dict[str, Place]) -> dict[str, Place]:
+    """Returns at least one parameter, and trained ones before frozen ones."""
+    sizes = sorted((not one.raw().requires_grad, one.raw().numel() or math.inf, name) for name, one in places.items())
+    count = sum(total <= _SMALL_VALUES for total in accumulate(size for _, size, _ in sizes[:_SMALL_COUNT]))
+    return {name: places[name] for *_, name in sizes[: max(1, count)]}
+
+
+@torch.no_grad()
+def _norms_of(places: dict[str, Place]) -> _Norms:
+    """Does not wait for a GPU."""
+    groups: _Norms = {}
+    for name, place in places.items():
+        if place.found() is not None:
+            tensor = place.table[place.key]
+            names, tensors = groups.setdefault((tensor.dtype, tensor.device), ([], []))
+            names.append(name)
+            tensors.append(_shortened(tensor) if tensor.is_cpu and tensor.numel() > _SMALL_VALUES else tensor)
+    for (dtype, device), (_, tensors) in groups.items():
+        # On a CPU, older releases of PyTorch add up the squares one after the other, which float32 is too coarse for.
+        wide = torch.float64 if device.type == "cpu" else torch.promote_types(dtype, torch.float32)
+        tensors[:] = torch._foreach_norm(tensors, dtype=wide)  # noqa: SLF001
+    return groups
+
+
+def _shortened(tensor: torch.Tensor) -> torch.Tensor:
+    """Returns fewer values with the same norm. A copy of the tensor in float64 would be large and slow."""
+    values, rest = tensor.flatten(), tensor.numel() % _ROW_VALUES
+    wide = torch.promote_types(tensor.dtype, torch.float32)
+    return torch.cat([values[:rest], torch.linalg.vector_norm(values[rest:].view(-1, _ROW_VALUES), dim=1, dtype=wide)])

@@ -63,6 +63,7 @@ static void norms_take(struct model *model, const struct update_back *back, cons
 void update_abandon_steps(struct model *model, const struct host *host, uint64_t step)
 {
 	seen_end_at(model->segments.seen, step);
+	norms_clear(&model->update.norms);
 	reads_end_at(&model->reads, step);
 	facts_fork(&model->facts, host, step, model->update.version_next);
 }

@@ -17,7 +17,7 @@ int update_init(struct update *update, uint32_t tensor_count)
 		.results_next = calloc(tensor_count, sizeof *update->results_next),
 		.kept = calloc(tensor_count, sizeof *update->kept),
 	};
-	return update->results && update->results_next && update->kept ? 0 : -ENOMEM;
+	return update->results && update->results_next && update->kept ? norms_init(&update->norms, tensor_count) : -ENOMEM;
 }
 
 void update_finish(struct update *update)
@@ -25,6 +25,7 @@ void update_finish(struct update *update)
 	enclosure_clear(&update->enclosure);
 	apply_finish(&update->apply);
 	plan_destroy(update->plan);
+	norms_finish(&update->norms);
 	free(update->kept);
 	free(update->results);
 	free(update->results_next);

@@ -269,14 +269,17 @@ train(5)
 send(signal.SIGSTOP)
 began = time.monotonic()
 try:
-    assert not train(steps)
+    assert train(steps)  # The teacher is averaged in place, so it needs no daemon.
     assert time.monotonic() - began < steps * timeout / 4
 finally:
     send(signal.SIGCONT)
-while not train(1):
-    pass
+has_caught_up = torch.tensor(0)
+while has_caught_up < dist.get_world_size():
+    assert train(1)
+    has_caught_up.fill_(emad.Client().show("net")["step"] > 5 + steps)
+    dist.all_reduce(has_caught_up)
+assert train(2)
 if sys.argv[1] == "replicas":
-    train(2)
     weights = [None, None]
     dist.all_gather_object(weights, counted.module.state_dict())
     assert all(map(torch.equal, weights[0].values(), weights[1].values()))

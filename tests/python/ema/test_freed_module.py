@@ -53,7 +53,7 @@ def test_it_is_freed_before_the_next_forward_pass_with_gradients(make, kind):
         training.model.train()
         training.train(4)
         assert seen[-5:] == [True, False, False, False, False]
-        assert training.shown() == unread.train(4).shown()
+        assert unread.train(4).shown() == training.shown()
     training.train(1)
     assert not any(layer._forward_pre_hooks or vars(layer._forward_pre_hooks) for layer in training.model.modules())
 
@@ -331,6 +331,97 @@ def test_it_is_freed_before_a_compiled_forward_pass_which_is_not_compiled_again(
                 assert not has_weights(training)
                 training.update()
                 assert not has_weights(training)
+
+
+def compile_step(training, way, before_graph):
+    """Makes the training run its forward pass, or its whole backward(), in compiled code."""
+    model = training.model
+
+    def backend(graph, _):
+        return lambda *inputs: (before_graph(), graph(*inputs))[1]
+
+    def loss():
+        return model(X).square().mean()
+
+    def whole():
+        loss().backward()
+
+    if way == "method":
+        model.compile(backend=backend, fullgraph=True)
+    elif way == "function":
+        loss = torch.compile(loss, backend=backend, fullgraph=True)
+    training.backward = torch.compile(whole, backend=backend) if way == "with backward" else whole
+
+
+def own_layers():
+    """Dynamo guards the hooks of a layer that has any, and compile() skips a model of PyTorch's own class."""
+
+    class Net(nn.Sequential):
+        def forward(self, inputs):
+            return super().forward(inputs)
+
+    model = Net(nn.Linear(3, 3), nn.Linear(3, 3))
+    model[0].register_forward_pre_hook(lambda *_: None)
+    return model
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("steps_before", [0, 4])
+@pytest.mark.parametrize("way", ["function", "method", "with backward"])
+def test_it_is_freed_before_a_compiled_function_which_is_not_compiled_again(make, way, steps_before):
+    torch._dynamo.reset()
+    training, seen = make(layers=own_layers), []
+    compile_step(training, way, lambda: seen.append(training.ema._engine.shadow.mirror.has_memory))
+    training.train(steps_before).shown()
+    training.train(4)
+    with torch.compiler.set_stance("fail_on_recompile"):
+        for _ in range(2):
+            assert training.shown() == plain(list(training.ema.state_dict()["ema"].values()))
+            training.train(4)
+    assert seen == [False] * (steps_before + 12)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_held", [False, True])
+def test_a_compiled_metric_frees_it_at_most_once_and_the_training_step_still_does(make, monkeypatch, is_held):
+    training, fills = make(layers=lambda: nn.Sequential(nn.Linear(3, 1 << 16), nn.Linear(1 << 16, 3))), []
+    training.update()
+    begin = (mirror := training.ema._engine.shadow.mirror).begin_fill
+    monkeypatch.setattr(mirror, "begin_fill", lambda: fills.append(begin()))
+    metric = torch.compile(lambda output: output.sum(), backend="eager")
+    gc.disable()
+    try:
+        kept = cycle_with(training.ema.ema if is_held else None)
+        for _ in range(5):
+            metric(training.ema.ema(X).detach())
+        del kept
+        training.model(X)
+    finally:
+        gc.enable()
+    assert len(fills) == (1 if is_held else 2)
+    assert not has_weights(training)
+
+
+def test_if_no_layer_is_called_it_is_freed_before_the_backward_pass(make):
+    training, seen = make().train(5), []
+    training.shown()
+    loss = training.model[0].forward(X).sum()
+    loss.register_hook(lambda _: seen.append(has_weights(training)))
+    loss.backward()
+    assert seen == [False]
+
+
+def test_nothing_is_monitored_once_it_is_freed(make, monkeypatch):
+    def events():
+        tools = (one for one in range(6) if sys.monitoring.get_tool(one) == "emad")
+        return [sys.monitoring.get_local_events(one, torch.autograd.backward.__code__) for one in tools]
+
+    monkeypatch.setattr(emad._models.hooks, "_entry_hooks", weakref.WeakSet())  # Other tests may have left EMAs open.
+    training = make().train(5)
+    training.shown()
+    assert events() == [sys.monitoring.events.PY_START]
+    training.train(1)
+    assert events() == [0]
 
 
 def test_other_threads_never_see_it_without_weights(make):

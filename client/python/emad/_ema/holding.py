@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from .._models.compiled import is_exporting
 from .._models.holders import Holder, graph_marks
-from .._models.hooks import Hook, Hooks, compiled_around, hookable
+from .._models.hooks import EntryHook, Hook, Hooks, compiled_around, hookable
 from .._models.mirror import Mirror
 from .._models.modes import models_in
 from .._models.optimizers import weakly
@@ -25,8 +25,12 @@ _COLLECTED_BYTES_MIN = 1 << 20  # A smaller module is not worth a garbage collec
 class Holding:
     """In doubt, the module counts as held."""
 
-    def __init__(self, source: WeightSource, pusher: Pusher, on_training: Callable[[], object]) -> None:
-        """After watch(), each forward pass of a layer of the trained model calls `on_training`."""
+    def __init__(self, source: WeightSource, pusher: Pusher, on_training: Callable[..., object]) -> None:
+        """After watch(), each forward pass of a layer of the trained model calls `on_training`.
+
+        Compiled functions and backward passes call it with a true `is_guess`, because they may be part of a validation.
+        A wrong guess must not use up what is done only once for the real training step.
+        """
         self._source, self._pusher = source, pusher
         self.owners: list[object] = [source.carrier]
         """The objects through which emad refers to the module. An adapter's must make it current when it is used."""
@@ -35,10 +39,12 @@ class Holding:
         self._is_pinned = False  # Whether compiled code or a CUDA graph may use the module without holding it.
         self._graphs: object = None  # graph_marks() when the module got its memory.
         self._holder: Holder | None = None
-        self._next_test, self._test_gap, self._may_collect = 0, 1, False
+        self._next_test, self._test_gap = 0, 1
+        self._may_collect: set[bool] = set()  # The values of `is_guess` that have had no garbage collection yet.
         self._hook, self._hooks = Hook(on_training, weakly(self._on_hook_traced)), Hooks()
+        self._entry_hook = EntryHook(lambda: on_training(True))
         self._is_hook_traced = False
-        self._hooked_at = self._freed_at = -1, -1
+        self._hooked_at = self._freed_at = self._guessed_at = -1, -1
 
     @property
     def is_teacher(self) -> bool:
@@ -46,14 +52,14 @@ class Holding:
         times = zip(*self._asked, self._clocks, _TEACHER_GAPS)
         return len(self._asked) == 2 and all(max(last - before, now - last) <= gap for before, last, now, gap in times)
 
-    def is_held(self, mirror: Mirror, may_collect: bool = False) -> bool:
+    def is_held(self, mirror: Mirror, may_collect: bool = False, is_guess: bool = False) -> bool:
         if self._is_pinned or self.is_teacher:
             return True
         if self._holder is None or not self._holder.remains() or self._pusher.calls >= self._next_test:
             self._test(mirror)
-        if self._holder is not None and may_collect and self._may_collect:
+        if self._holder is not None and may_collect and is_guess in self._may_collect:
             # The holder may be garbage, such as a finished validator in a reference cycle.
-            self._holder, self._may_collect = None, False
+            self._holder, self._may_collect = None, self._may_collect - {is_guess}
             gc.collect()
             self._test(mirror)
         # Only now, because a snapshot of the allocator takes milliseconds.
@@ -63,10 +69,13 @@ class Holding:
     def on_memory(self, mirror: Mirror) -> None:
         """Called when a new or freed module is filled."""
         self._holder, self._test_gap, self._is_pinned, self._graphs = None, 1, False, graph_marks()
-        self._may_collect = sum(local_part(one.raw()).nbytes for one in mirror.places) >= _COLLECTED_BYTES_MIN
+        is_large = sum(local_part(one.raw()).nbytes for one in mirror.places) >= _COLLECTED_BYTES_MIN
+        self._may_collect = {False, True} if is_large else set()
 
-    def on_freed(self) -> None:
-        self._freed_at = self._clocks
+    def on_freed(self, is_guess: bool) -> None:
+        self._guessed_at = self._clocks
+        if not is_guess:
+            self._freed_at = self._clocks
 
     def on_asked(self) -> None:
         """Called when the script has got the module from emad."""
@@ -86,8 +95,11 @@ class Holding:
             self._hooked_at, models = self._clocks, models_in(self._source.trained)
             layers = [one for model in models for one in hookable(model)]
             self._hooks.add("_forward_pre_hooks", [*layers, *compiled_around(layers)], self._hook)
+        if is_due and self._guessed_at != self._clocks:
+            self._entry_hook.add()
 
     def unwatch(self) -> None:
+        self._entry_hook.remove()
         if not self._is_hook_traced:  # Compiled code that has seen the hooks would be compiled again.
             self._hooks.remove()
 

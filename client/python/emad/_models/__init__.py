@@ -12,6 +12,7 @@ package unless another path is given.
     _use_count, _storage_Use_Count,    Show whether the script holds a tensor of the averaged module (holders.py).
     _base
     _compiled_call_impl                Holds the result of torch.compile, which cannot be copied.
+    _dynamo.run                        Gives the code with which each compiled function begins (hooks.py).
     _torchdynamo_orig_callable         Holds the function that torch.compile wrapped.
     _version                           Counts the in-place writes to a tensor.
     _metadata                          Holds the module versions of a state_dict.

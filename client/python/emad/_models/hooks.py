@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import sys
 import weakref
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
@@ -10,7 +11,7 @@ from typing import Any
 
 import torch
 
-from .compiled import at_trace_time, is_compiling, uncompiled
+from .compiled import at_trace_time, disabled, is_compiling, uncompiled
 from .loading import named_as_here
 from .members import layers_in
 from .modes import walk
@@ -77,6 +78,50 @@ class Hooks:
 
     def remove(self) -> None:
         _remove(self._tables, self._key)
+
+
+class EntryHook:
+    """Calls `call` before any compiled function and any backward pass, from add() until remove().
+
+    Compiled code runs no hook that was added to a layer after tracing, and neither PyTorch nor Dynamo has a public hook
+    for these moments. Python's sys.monitoring reports them without a change to any graph or guard.
+    """
+
+    def __init__(self, call: Callable[[], object]) -> None:
+        self.call = call
+
+    def add(self) -> None:
+        if self not in _entry_hooks:
+            _entry_hooks.add(self)
+            _monitor(sys.monitoring.events.PY_START)
+
+    def remove(self) -> None:
+        _entry_hooks.discard(self)
+
+
+_entry_hooks: weakref.WeakSet[EntryHook] = weakref.WeakSet()
+
+
+def _on_entry(*_: Any) -> None:
+    for hook in list(_entry_hooks):
+        hook.call()
+    if not _entry_hooks:
+        _monitor(sys.monitoring.events.NO_EVENTS)
+
+
+def _monitor(events: int) -> None:
+    monitoring = sys.monitoring
+    # The other ids are reserved for debuggers, coverage, profilers and optimizers.
+    if (tool := next((one for one in (4, 3) if monitoring.get_tool(one) in (None, "emad")), None)) is None:
+        return
+    if monitoring.get_tool(tool) is None:
+        monitoring.use_tool_id(tool, "emad")
+    monitoring.register_callback(tool, monitoring.events.PY_START, disabled(_on_entry))
+    # All compiled functions share their code with the result of run(), which unlike torch.compile() patches nothing.
+    run = getattr(sys.modules.get("torch._dynamo"), "run", None)
+    for function in (torch.autograd.backward, run and run(_on_entry)):
+        if code := getattr(function, "__code__", None):
+            monitoring.set_local_events(tool, code, events)
 
 
 def hookable(model: torch.nn.Module) -> list[torch.nn.Module]:

@@ -14,10 +14,10 @@ import emad.torch
 import pytest
 import torch
 import torchscript
-from ema_classes import KINDS, Training, needs_freeing, plain
+from ema_classes import KINDS, Training, plain
 from torch import nn
 
-pytestmark = [pytest.mark.filterwarnings("error::emad.EmadWarning", "ignore::DeprecationWarning"), needs_freeing]
+pytestmark = pytest.mark.filterwarnings("error::emad.EmadWarning", "ignore::DeprecationWarning")
 
 MODULES = {"ModelEMA": "ema", "AveragedModel": "module", "ModelEmaV3": "module", "EMA": "ema_model"}
 X = torch.ones(2, 3)
@@ -126,8 +126,17 @@ HOLDS = {
 }
 
 
+@pytest.fixture(params=[True, False], ids=["counted", "moved"])
+def can_count(request, monkeypatch):
+    """Also tries the way of PyTorch 2.6 for CPUs, which cannot count the users of a storage."""
+    if request.param and not hasattr(torch._C, "_storage_Use_Count"):
+        pytest.skip("this PyTorch cannot count them")
+    monkeypatch.setattr(emad._models.holders, "CAN_COUNT", request.param)
+    return request.param
+
+
 @pytest.mark.parametrize("way", HOLDS)
-def test_whatever_is_held_is_current_and_letting_go_frees_it(make, way):
+def test_whatever_is_held_is_current_and_letting_go_frees_it(make, way, can_count):
     hold, use = HOLDS[way]
     training, unread = make().train(4), make().train(4)
     kept = hold(training.ema.ema)
@@ -136,8 +145,25 @@ def test_whatever_is_held_is_current_and_letting_go_frees_it(make, way):
         assert torch.equal(use(kept), unread.ema.state_dict()["ema"]["0.bias"])
     del kept
     gc.collect()
-    assert not has_weights(training.train(1))
-    assert training.shown() == unread.train(1).shown()
+    count = 1 if can_count or way not in ("data", "array", "storage") else 5  # At most as long as it was held.
+    assert not has_weights(training.train(count))
+    assert training.shown() == unread.train(count).shown()
+
+
+@pytest.mark.parametrize("is_counted_write", [False, True])
+def test_the_search_for_an_alias_loses_no_write_and_causes_no_fill(make, monkeypatch, can_count, is_counted_write):
+    training, held, fills = make().train(4), make().train(4), []
+    module, alias = held.ema.ema, training.ema.ema[0].weight.detach()  # The largest tensor is tried last.
+    for one in (training, held):
+        bias = one.ema.ema[0].bias
+        (bias.detach() if is_counted_write else bias.data).add_(1)
+        del bias
+        one.train(3)
+    begin = (mirror := training.ema._engine.shadow.mirror).begin_fill
+    monkeypatch.setattr(mirror, "begin_fill", lambda: fills.append(begin()))
+    training.train(9), held.train(9)
+    assert not fills and torch.equal(alias, module[0].weight)
+    assert training.shown() == held.shown()
 
 
 def test_an_output_with_gradients_holds_the_weights_that_its_backward_pass_needs(make):

@@ -13,7 +13,6 @@ import emad.torch
 import pytest
 import torch
 import torchscript
-from ema_classes import needs_freeing
 from torch import nn
 from torch.optim import swa_utils
 
@@ -119,7 +118,6 @@ def test_a_state_dict_can_be_taken_inside_a_transform(pair: Pair) -> None:
     torch.testing.assert_close(gradient(pair.ours), gradient(pair.theirs))
 
 
-@needs_freeing
 def test_updates_are_cheap_again_once_the_alias_is_gone(pair: Pair) -> None:
     kept = pair.ours.module[0].weight.data
     pair.train()

@@ -5,7 +5,7 @@ import copy
 import emad
 import pytest
 import torch
-from ema_classes import CAN_COUNT, KINDS
+from ema_classes import KINDS
 from torch import nn
 from torch.nn.utils.fusion import fuse_linear_bn_eval
 
@@ -77,7 +77,7 @@ def test_a_removed_layer_stays_off_and_the_rest_follows(pair, removal, is_held, 
     REMOVALS[removal](pair.module)
     keys = list(pair.module.state_dict())
     pair.train(4)
-    assert pair.ours._engine.shadow.mirror.has_memory == (is_held or not CAN_COUNT)
+    assert pair.ours._engine.shadow.mirror.has_memory == is_held
     assert list(pair.module.state_dict()) == keys
     pair.compare_body()
     if removal == "renumbered":

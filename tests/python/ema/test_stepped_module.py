@@ -9,7 +9,7 @@ import emad.torch
 import peers
 import pytest
 import torch
-from ema_classes import CAN_COUNT, KINDS, Training, needs_freeing, plain
+from ema_classes import KINDS, Training, plain
 from nodes import running_nodes
 from ranks import need_gloo, run_ranks
 from torch import nn
@@ -118,7 +118,6 @@ def test_a_float32_module_of_a_bfloat16_model_is_updated_in_place(client, fills)
 
 
 @pytest.mark.parametrize("options", [{"policy": "coalesce"}, {"precision": "f64"}, {}], ids=str)
-@needs_freeing
 def test_where_only_the_daemon_has_the_values_they_are_read_and_the_cost_is_told_once(client, fills, options):
     model = nn.Linear(9, 9).to(torch.float32 if options else torch.bfloat16)
     with emad.torch.ModelEMA(model, 0.9, tau=0, client=client, **options) as ema:
@@ -194,7 +193,7 @@ def test_a_hidden_write_reaches_other_processes_within_100_updates(client, way, 
 
 def after_release(pair, _):
     del pair.module
-    assert pair.train(1).ema._engine.shadow.mirror.has_memory != CAN_COUNT
+    assert not pair.train(1).ema._engine.shadow.mirror.has_memory
     return pair.ema.ema.state_dict()
 
 
@@ -389,7 +388,6 @@ with emad.torch.ModelEMA(model, schedule=schedule, optimizer=optimizer, name=sys
 @pytest.mark.quick("ddp")
 @need_gloo
 @pytest.mark.parametrize("layout", ["ddp", "fsdp"])
-@needs_freeing
 def test_each_rank_frees_or_updates_its_own_module(daemon, name, layout):
     run_ranks(daemon, ["-c", ON_RANKS, name, layout])
 
@@ -432,7 +430,6 @@ dist.destroy_process_group()
 @pytest.mark.long
 @need_gloo
 @pytest.mark.parametrize("has_two_nodes", [False, True])
-@needs_freeing
 def test_a_kept_state_dict_follows_on_the_ranks_that_hold_their_shards(daemon, tmp_path, has_two_nodes):
     with running_nodes(tmp_path) if has_two_nodes else contextlib.nullcontext(()) as nodes:
         run_ranks(None if nodes else daemon, ["-c", KEPT_SHARDS], nodes=nodes)

@@ -5,12 +5,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import emad.torch
-import pytest
 import torch
-
-# Not from emad, because released trees run this file too.
-CAN_COUNT = hasattr(torch._C, "_storage_Use_Count")
-needs_freeing = pytest.mark.skipif(not CAN_COUNT, reason="with this PyTorch the averaged module is never freed")
 
 
 class Kind(NamedTuple):

@@ -10,7 +10,7 @@ package unless another path is given.
     _forward_pre_hooks,                Hold emad's hooks, which a copy of the module must not inherit (hooks.py).
     _state_dict_pre_hooks
     _use_count, _storage_Use_Count,    Show whether the script holds a tensor of the averaged module (holders.py).
-    _base
+    _base, _new_with_weak_ptr
     _compiled_call_impl                Holds the result of torch.compile, which cannot be copied.
     _dynamo.run                        Gives the code with which each compiled function begins (hooks.py).
     _torchdynamo_orig_callable         Holds the function that torch.compile wrapped.

@@ -19,7 +19,7 @@ from torch.multiprocessing import reductions
 
 _OBJECTS_MAX = 200_000  # References from the objects beyond these count as the script's.
 CAN_COUNT = hasattr(torch._C, "_storage_Use_Count")  # noqa: SLF001
-"""PyTorch 2.6's build for CPUs cannot tell who uses a storage, so there the module is never freed."""
+"""PyTorch 2.6's build for CPUs does not count the users of a storage, so there find_holder() moves the tensors."""
 
 
 class Opaque:
@@ -46,13 +46,14 @@ def find_holder(owners: list[Any], parts: list[Any], tensors: list[torch.Tensor]
 
     `tensors` are distinct. Neither the caller's variables nor anything else may refer to the items of these lists.
     """
-    if not CAN_COUNT:
-        return Holder(int)
     if path := _held_among([*owners, parts, tensors], set(map(id, parts))):
         return Holder(lambda: sum(map(_count, path)))
     # C++ code may have a tensor, as autograd and TorchScript do. PyTorch counts that only in private.
     if (used := next((one for one in tensors if one._use_count() > 1), None)) is not None:  # noqa: SLF001
         return Holder(used._use_count)  # noqa: SLF001
+    if not CAN_COUNT:
+        memories = sorted(_memories(tensors), key=lambda memory: memory.byte_count)
+        return Holder(int) if any(map(_outlives, memories)) else None
     users = collections.Counter(id(one.untyped_storage()) for one in tensors)
     own = _users_of(torch.empty(1, device="cpu")) - 1
     aliased = (one for one in tensors if _users_of(one) - own > users[id(one.untyped_storage())] or _is_sent(one))
@@ -108,6 +109,24 @@ def _users_of(tensor: torch.Tensor) -> int:
     return int(torch._C._storage_Use_Count(storage._cdata)) + _count(storage)  # noqa: SLF001
 
 
+def _outlives(memory: Memory) -> bool:
+    """Moves the tensors into a copy of their storage. If that storage lives on, they go back, and this returns True.
+
+    Just dropping the storage would lose its values if it dies, and with them the script's writes.
+    """
+    first = memory.tensors[0][0]
+    if not first.is_cpu or first.is_quantized or _is_sent(first):
+        return True
+    storage: Any = first.untyped_storage()
+    weak = reductions.StorageWeakRef(storage)
+    with torch.inference_mode(first.is_inference()):
+        memory.put(storage.clone())
+        del storage
+        if (storage := torch.UntypedStorage._new_with_weak_ptr(weak.cdata)) is not None:  # noqa: SLF001
+            memory.put(storage)
+    return storage is not None
+
+
 def _is_sent(tensor: torch.Tensor) -> bool:
     """Whether another process may have the tensor's memory."""
     storage: Any = tensor.untyped_storage()
@@ -147,21 +166,27 @@ class Memory(NamedTuple):
 
     def allocate(self) -> None:
         """Puts the tensors into new memory that is not initialized."""
-        storage = torch.empty(self.byte_count, dtype=torch.uint8, device=self.device).untyped_storage()
+        self.put(torch.empty(self.byte_count, dtype=torch.uint8, device=self.device).untyped_storage())
+
+    def put(self, storage: Any) -> None:
         for tensor, *place in self.tensors:
             tensor.data = torch.empty(0, dtype=tensor.dtype, device=self.device).set_(storage, *place)
 
 
-def memories_of(tensors: Iterable[torch.Tensor], freed: Collection[int]) -> list[Memory]:
-    """Returns the storages in which only floating-point tensors with ids in `freed` lie."""
+def _memories(tensors: Iterable[torch.Tensor]) -> Iterable[Memory]:
     found: dict[int, Memory] = {}
     for tensor in tensors:
         storage = tensor.untyped_storage()
         memory = found.setdefault(id(storage), Memory(storage.nbytes(), storage.device, []))
         memory.tensors.append((tensor, int(tensor.storage_offset()), tensor.shape, tensor.stride()))
+    return found.values()
+
+
+def memories_of(tensors: Iterable[torch.Tensor], freed: Collection[int]) -> list[Memory]:
+    """Returns the storages in which only floating-point tensors with ids in `freed` lie."""
     return [
         memory
-        for memory in found.values()
+        for memory in _memories(tensors)
         if all(id(one) in freed and (one.is_floating_point() or one.is_complex()) for one, *_ in memory.tensors)
     ]
 

@@ -109,6 +109,8 @@ class Comparison:
 
 
 def _are_equal(tensor: torch.Tensor, value: torch.Tensor) -> bool:
+    if tensor.is_cpu and value.is_cpu and tensor.dtype is value.dtype:  # to_cpu() takes longer than the comparison.
+        return are_equal(tensor, value)
     return tensor.is_meta or are_equal(to_cpu(tensor), to_cpu(value, tensor.dtype))
 
 

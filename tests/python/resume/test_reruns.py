@@ -10,6 +10,7 @@ import pytest
 import torch
 from ema_classes import own_function, plain
 from emad._models import resemblance
+from safetensors.torch import load_file
 from test_zoo import CASES, Torch
 from torch.optim import swa_utils
 
@@ -140,6 +141,81 @@ def test_a_resume_is_exact_and_silent(client, name, kind):
     ):
         job = Job(kind, 1, name=name, client=client, **options).run(f"make {loads} count train read", saved)
         assert job.reads == expected and not job.warnings, options
+
+
+def read_module(job, path):
+    return job.case.module(job.ema, job.model).state_dict()
+
+
+def read_file(job, path):
+    job.ema.save(path)
+    return copy.deepcopy(load_file(path))
+
+
+def read_swapped(job, path):
+    with job.case.swapped(job.ema, job.model):
+        return copy.deepcopy(job.model.state_dict())
+
+
+def read_copied(job, path):
+    job.case.copy_to(job.ema, job.model)
+    for _ in range(2):  # Further writes to the weights are no load either.
+        job.model[3].bias.data += 1
+        job.count()
+    job.case.copy_to(job.ema, job.model)
+    return copy.deepcopy(dict(job.model.named_parameters()))
+
+
+@pytest.mark.filterwarnings("ignore::emad.ResumeWarning")
+@pytest.mark.parametrize(
+    ("kind", "read", "gives_optimizer"),
+    [
+        *itertools.product(["ModelEMA"], [read_module, read_file, read_swapped, read_copied], [True, False]),
+        *((kind, read_swapped, True) for kind in ("AveragedModel", "ModelEmaV3", "ExponentialMovingAverage", "EMA")),
+        ("EMAModel", read_file, True),
+    ],
+)
+def test_each_load_before_the_first_update_gets_its_own_ema(client, name, tmp_path, kind, read, gives_optimizer):
+    path, checkpoints = tmp_path / "ema.safetensors", []
+    for seed, script in enumerate(["make train save", "make train save", "steps save make", "steps save make"]):
+        job = Job(kind, seed, name=name if seed < 2 else f"{name}/{seed}", client=client)
+        for word in script.split():
+            getattr(job, word)()
+        checkpoints.append((job.saved, plain(read(job, path))))
+        job.ema.close()
+    job = Job(kind, 9, gives_optimizer, name=name, client=client)
+    job.make()
+    for index in (1, 0, 2, 3, 1):  # The current run, an archived one, and two checkpoints of no run.
+        job.saved, expected = copy.deepcopy(checkpoints[index])
+        job.load()
+        assert plain(read(job, path)) == expected, index
+    saved = checkpoints[2][0]
+    found, wanted = job.run("load train read", saved).reads, Job(kind).run("load make train read", saved).reads
+    assert (found[-2], found[-1]["3.weight"]) == (wanted[0], wanted[1]["3.weight"])
+
+
+def test_the_averaged_module_follows_each_load_under_a_new_name(client, name):
+    checkpoints = [Job("ModelEMA", seed).run("make steps save").saved for seed in (1, 2)]
+    job = Job("ModelEMA", name=name, client=client)
+    job.make()
+    with job.ema:
+        for saved in checkpoints:
+            job.saved = saved
+            job.load()
+            assert plain(job.ema.ema.state_dict()) == plain(job.saved[0])
+
+
+def test_a_resumed_ema_that_was_used_outlasts_the_optimizer_and_the_layers(client, name, tmp_path):
+    saved = Job("ModelEMA", name=name, client=client).run("make train save").saved
+    job = Job("ModelEMA", 1, name=name, client=client)
+    job.saved = saved
+    job.make()
+    with job.ema:
+        job.load()
+        job.ema.copy_to(job.model)
+        job.optimizer.state.clear()
+        job.model.to("meta")
+        assert job.ema.save(tmp_path / "ema.safetensors").step == 5
 
 
 @pytest.mark.parametrize("script", ["make read read", "load_model make train"])

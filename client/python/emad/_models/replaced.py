@@ -34,6 +34,12 @@ class Watch:
         """Returns each parameter's address and version counter, which reveal writes such as a checkpoint load."""
         return _marks_of(self._parameters())
 
+    def digest(self) -> int:
+        """Returns a checksum of a few values of each parameter. For GPU parameters that needs a synchronization."""
+        samples = Samples()
+        samples.take(self._parameters())
+        return samples.digest()
+
     def written(self, may_wait: bool) -> tuple[bool, float]:
         """Returns (whether any parameter was written since reset(), the fraction of the model that has changed).
 

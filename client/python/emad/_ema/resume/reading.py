@@ -22,7 +22,7 @@ class Preview(NamedTuple):
     """What the job would do with the stored run if it made its first update now."""
 
     marks: object
-    """Script.marks() at the time, which changes with the weights or the optimizer. None if the preview must stay."""
+    """Script.marks() at the time. None if the preview must stay until the script loads the optimizer again."""
     starts_new: bool
     version: tuple[Run, int] | None = None
     """The stored run and the step that the weights belong to."""

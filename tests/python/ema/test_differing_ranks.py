@@ -239,6 +239,38 @@ def equal_ranks_that_clip_after_the_update():
     job.close()
 
 
+@mock.patch.object(replica_weights, "_WRITER_SECONDS", 3600)
+def equal_ranks_with_other_counts(rank):
+    job = Job("ModelEmaV3", Net(), name="uneven").train(12)
+    for _ in range(3):
+        with job.model.join():
+            job.train(5 if rank else 7)
+        job.kind.shown(job.ema)
+    job.train(2).leave_ddp(parts=False)
+    with mock.patch.object(job, "kind", mock.Mock()) if rank else contextlib.nullcontext():
+        job.train(1)  # Rank 1 leaves out this update, and makes the next one before rank 0 does.
+    job.train(rank)
+    dist.barrier()
+    job.train(1 - rank).kind.shown(job.ema)
+    job.close()
+
+
+def equal_ranks_with_a_function_of_their_own():
+    def halve(average, weight, _count):
+        return (average + weight) / 2
+
+    job = Job("AveragedModel", Net(), name="unused")
+    ours = emad.torch.AveragedModel(job.net, avg_fn=halve, name="function")
+    theirs = torch.optim.swa_utils.AveragedModel(job.net, avg_fn=halve)
+    for _ in range(6):
+        job.train(1)
+        ours.update_parameters(job.net)
+        theirs.update_parameters(job.net)
+    assert all(map(torch.equal, ours.module.parameters(), theirs.module.parameters()))
+    job.close()
+    ours.close()
+
+
 def equal_ranks_that_write_to_the_average(rank):
     job = Job("ModelEmaV3", Net(), name="written").train(12)
     for turn in range(2):  # The daemon has rank 0's write before rank 1 reads.
@@ -321,9 +353,11 @@ if __name__ == "__main__":
             large_models(dist.get_rank())
             ranks_that_go_back(dist.get_rank())
             equal_ranks_that_clip_after_the_update()
+            equal_ranks_with_other_counts(dist.get_rank())
             equal_ranks_that_write_to_the_average(dist.get_rank())
         case "start":
             only_rank_0_loads(dist.get_rank())
+            equal_ranks_with_a_function_of_their_own()
             an_ensemble(dist.get_rank())
             an_average_without_its_count()
     dist.destroy_process_group()

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import time
 from collections.abc import Collection
 from itertools import accumulate
 from typing import Any
@@ -34,6 +35,8 @@ _FIRST_SECONDS, _LATER_SECONDS = 60.0, 10.0  # A script may let the writer updat
 _COUNT = "emad.updates"  # The key of the update count among the checksums.
 _SMALL_COUNT, _SMALL_VALUES = 16, 1 << 16  # The limits of what is noted at each update.
 _ALL_PERIOD = 61  # A prime, so that it also meets the steps of a schedule that averages only every tenth.
+_STEPS_MAX = 1024  # The daemon has the norms of no more.
+_WRITER_SECONDS, _POLL_SECONDS = 2.0, 0.01  # The writer's update with the same weights may still be on its way.
 _ROW_VALUES = 128
 _EXACT = {"rel_tol": 1e-5, "abs_tol": 1e-15}  # The daemon sums the squares in float32.
 _ROUNDED = {"rel_tol": 1e-2, "abs_tol": 1e-4}  # With wire= it gets the weights in 16 bits.
@@ -54,6 +57,7 @@ class ReplicaWeights:
         self._notes: dict[str, tuple[int, _Norms]] = {}  # Steps that have not been compared yet, and their norms.
         self._ids = session.record.ids  # The run that those steps belong to.
         self._last_step = 0
+        self._lead = 0  # By how many steps the writer's count was ahead of this rank's, when they had the same weights.
         self.parted = ""
         """The name of a parameter that differs, and whose EMA this rank does not have."""
 
@@ -113,9 +117,24 @@ class ReplicaWeights:
 
     def _differing(self, step: int, norms: _Norms, own: Collection[str]) -> str:
         """Returns the name of a parameter whose norm was not the writer's at that step, or ""."""
-        session = self._session
-        theirs = link_of(session.client).norms(session.name, step)
-        is_rounded = session.options.wire is not None and session.client.is_remote
+        session, link = self._session, link_of(self._session.client)
+        if not (name := self._first_other(norms, link.norms(session.name, step + self._lead), own)):
+            return ""
+        # The writer has these weights at a later step if this rank has left out updates, as under join().
+        searched, deadline = step + self._lead, time.monotonic() + _WRITER_SECONDS
+        while True:
+            newest = link.show(session.name)["step"] or 0
+            for other in range(newest, max(searched, newest - _STEPS_MAX), -1):
+                if (theirs := link.norms(session.name, other)) and not self._first_other(norms, theirs, own):
+                    self._lead = other - step
+                    return ""
+            if time.monotonic() > deadline:
+                return name
+            searched = max(searched, newest)
+            time.sleep(_POLL_SECONDS)
+
+    def _first_other(self, norms: _Norms, theirs: dict[str, tuple[str, float]], own: Collection[str]) -> str:
+        is_rounded = self._session.options.wire is not None and self._session.client.is_remote
         for (dtype, _), (names, values) in norms.items():
             kind = describe("", torch.empty(0, dtype=dtype, device="cpu"))[0]
             for name, norm in zip(names, torch.stack(values).tolist()):

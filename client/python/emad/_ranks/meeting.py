@@ -100,7 +100,9 @@ class Meeting:
                 f"one is only slow, raise the timeout of init_process_group. PyTorch's error: {error}"
             ) from error
 
-    def await_all(self, what: str, step: int, seconds: float, is_renewed: bool = True) -> None:
+    def await_all(
+        self, what: str, step: int, seconds: float, is_renewed: bool = True, is_optional: bool = False
+    ) -> None:
         """Waits for all ranks, and raises TimeoutError if some do not arrive.
 
         Call it before collectives that a script might start on only some ranks, which would otherwise hang.
@@ -110,6 +112,7 @@ class Meeting:
             step: The training step, which must be the same on all ranks.
             seconds: The timeout. The timeout of init_process_group() applies if it is shorter.
             is_renewed: Restart the timeout as long as a daemon reports progress to any rank.
+            is_optional: Ranks may also make the call alone. The others skip such calls, to count alike again.
         """
         if self._store is None:
             return
@@ -119,7 +122,10 @@ class Meeting:
         patience = Patience(seconds, is_renewed)
 
         def ask() -> None:
+            nonlocal call
             try:
+                while is_optional and self._store.check([f"calls/{self._mark}/{call}/decided"]):
+                    call = self._next(f"{what}/{step}")
                 answers.put(self._decided(call, patience))
             except RuntimeError as error:  # The store is no longer reachable.
                 answers.put(error)

@@ -16,6 +16,7 @@ STATE = Loaded(5, 5, has_header=True, has_ids=True)
 BARE = Loaded(5, 5)
 FIRST = Run(1, Match.NEWEST, 1)
 UNCOUNTED = Loaded(None, None)
+RAW = replace(UNCOUNTED, is_weights=True)
 
 # Each case has the facts, and the expected action, reason, update count and step to roll back to.
 TABLE = {
@@ -279,6 +280,16 @@ TABLE = {
          Action.RESTORE, Reason.PROBABLY_OWN_STATE, 9, 0),
     "state without a count or an optimizer takes the step of the run":
         (Facts("use", Run(8, values="same"), loaded=UNCOUNTED), Action.CONTINUE, Reason.OWN_STATE, 8, 0),
+    "copy of the weights with a fresh optimizer starts a new run":
+        (Facts("use", NEWEST, loaded=RAW, optimizer="fresh"), Action.START_NEW, Reason.OTHER_STATE, 0, 0),
+    "copy of the weights with a loaded optimizer takes their step":
+        (Facts("use", NEWEST, loaded=RAW, optimizer="stepped"), Action.RESTORE, Reason.OWN_STATE, 8, 0),
+    "copy of the weights with resume auto takes their step":
+        (Facts("use", NEWEST, loaded=RAW, resume="auto"), Action.RESTORE, Reason.OWN_STATE, 8, 0),
+    "copy of the weights takes their step in an evaluation":
+        (Facts("use", NEWEST, loaded=RAW, is_training=False), Action.RESTORE, Reason.OWN_STATE, 8, 0),
+    "average that is in the model too stays the run's":
+        (Facts("use", Run(8, values="same"), loaded=RAW, optimizer="fresh"), Action.CONTINUE, Reason.OWN_STATE, 8, 0),
     "newest values overrule the count of the optimizer":
         (Facts("use", Run(8, values="same"), loaded=UNCOUNTED, optimizer_steps=9),
          Action.CONTINUE, Reason.OWN_STATE, 8, 0),

@@ -86,6 +86,13 @@ class Job:
     def load_model(self):
         self.model.load_state_dict(self.saved[0])
 
+    def load_module(self):
+        if hasattr(self.ema, "shadow_params"):
+            for shadow, (key, _) in zip(self.ema.shadow_params, self.model.named_parameters()):
+                shadow.copy_(self.saved[0][key])
+        else:
+            self.case.module(self.ema, self.model).load_state_dict(self.saved[0])
+
     def save_ema(self):
         self.saved.append(copy.deepcopy(self.ema.state_dict()))
 
@@ -117,6 +124,15 @@ def test_a_script_gives_the_original_s_values_whatever_the_name_held(client, nam
     assert script.startswith("steps") or not job.warnings
     job = Job(kind, gives_optimizer=False, name=name, client=client, resume="never").run(script)
     assert job.reads == expected and not job.warnings
+
+
+@pytest.mark.parametrize("gives_optimizer", [True, False])
+@pytest.mark.parametrize("loads", ["load_model load_module", "load_module load_model read"])
+@pytest.mark.parametrize("kind", CLASSES)
+def test_a_second_stage_may_load_the_raw_weights_into_the_ema_too(client, name, kind, loads, gives_optimizer):
+    saved, script = Job(kind, name=name, client=client).run("make train save").saved, f"make {loads} train read"
+    job = Job(kind, gives_optimizer=gives_optimizer, name=name, client=client).run(script, saved)
+    assert job.reads == Job(kind).run(script, saved).reads and not job.warnings
 
 
 @pytest.mark.parametrize("options", [{}, {"resume": "never"}, {"name": None}])

@@ -72,16 +72,22 @@ class LoadedAverage:
         """Whether values have been loaded, and no count has been given."""
         return self._loaded is not None
 
+    def is_weights(self) -> bool:
+        """Whether those values are no average, but only a copy of the model's weights."""
+        if not self._loaded:  # A rank may have no shard to compare.
+            return self.is_open
+        return any(_are_same(self._loaded, one) for one in (*self._weights, *self._copied, self._sample_weights()))
+
     def check(self) -> None:
         """Call it before the first update, when it is decided which run the job continues."""
         session, loaded = self._session, self._loaded or {}
-        count, weights = session.record.count, [*self._weights, *self._copied, self._sample_weights()]
+        count, weights = session.record.count, self._sample_weights()
         schedule = session.record.specification
         is_discarded = count.updates == count.uncounted and KeptShares().of(schedule, 0, 1) < _KEPT_MIN
         is_discarded = is_discarded and decay_at(schedule, _LATE_UPDATE) >= _KEPT_MIN  # No count helps a decay of 0.
-        is_average = bool(loaded) and not any(_are_same(loaded, one) for one in weights)
+        is_average = bool(loaded) and not self.is_weights()
         # A script may also fill the module with anything, because the first update overwrites it.
-        is_alike = sum(resemblance.vote(one, weights[-1].get(name, one[:0])) for name, one in loaded.items()) > 0
+        is_alike = sum(resemblance.vote(one, weights.get(name, one[:0])) for name, one in loaded.items()) > 0
         is_lost = is_discarded and is_average and (self._is_state or is_alike)
         if is_lost if session.topology.plan is None else any(session.topology.gather("check the loaded EMA", is_lost)):
             way_out = _WAYS_OUT.get(session.source.owner, "Set the EMA's number of updates after the load")

@@ -1,7 +1,7 @@
 """What the daemon makes of idle CPUs while a trainer waits for it, and what that costs a busy neighbor.
 
 The peer is a daemon with a fixed workers=, as many as the default has while nobody waits. The default takes all of up
-to four CPUs anyway, so such a host measures bench_one_worker.c, which differs in that number alone.
+to four CPUs anyway, so such a host measures bench_one_worker.c in its place.
 """
 
 from __future__ import annotations
@@ -15,6 +15,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from stand import BUILD, Daemon, Goal, Pushed, Row, compared, tensors
+
+PROFILE_COUNT = 4  # With one, the trainer's own copy would keep a CPU busy, which a GPU's does not.
 
 
 @contextlib.contextmanager
@@ -46,18 +48,19 @@ def rates(pushed: Pushed, parameters: int, loaded: Callable[[], float], seconds:
     averaging()  # The daemon finds out how many CPUs are idle.
     began, before = time.monotonic(), loaded()
     times = averaging()
-    return parameters * len(times) / sum(times) / 1e9, (loaded() - before) / (time.monotonic() - began)
+    return PROFILE_COUNT * parameters * len(times) / sum(times) / 1e9, (loaded() - before) / (time.monotonic() - began)
 
 
 def rows(quick: bool) -> list[Row]:
-    parameters, seconds, round_count = (1 << 20, 0.05, 1) if quick else (1 << 27, 0.6, 3)
+    parameters, seconds, round_count = (1 << 20, 0.05, 1) if quick else (1 << 25, 0.6, 7)
     weights, cpu_count, found = tensors(parameters, 100), len(os.sched_getaffinity(0)), []
     program = BUILD / "tests/bench/bench_one_worker" if cpu_count <= 4 else None
     with (
         Daemon(program=program) as default,
         Daemon(workers=(fixed_count := default.client.status()["workers"])) as fixed,
     ):
-        pair, peer = [Pushed(daemon, "net", weights) for daemon in (default, fixed)], f"workers={fixed_count}"
+        pair = [Pushed(daemon, "net", weights, PROFILE_COUNT) for daemon in (default, fixed)]
+        peer = f"workers={fixed_count}"
         for count in 0, cpu_count // 2, cpu_count:
             with loaders(count) as loaded:
                 taken = [[rates(pushed, parameters, loaded, seconds) for pushed in pair] for _ in range(round_count)]

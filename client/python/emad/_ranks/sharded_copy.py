@@ -7,10 +7,12 @@ shards, and computes by swapping them into the original model for the duration o
 from __future__ import annotations
 
 import copy
+import dataclasses
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 import torch
+from torch.utils._pytree import tree_leaves, tree_map
 
 from .._models.members import layers_in, parameters_in
 from .._models.modes import Modes, own_layers
@@ -22,6 +24,12 @@ from .held import Held, held_of
 from .shard_values import overwriting
 
 Hooks = list[tuple[torch.nn.Module, dict[str, Any]]]
+
+_NO_BACKWARD = (
+    "the averaged module of a sharded model has no backward pass, but its input requires a gradient. Call it under "
+    "torch.no_grad(). If you need that gradient, run the model itself and torch.autograd.grad() inside "
+    "`with ema.average_parameters(model):`"
+)
 
 
 def hooks_of(model: torch.nn.Module) -> Hooks:
@@ -68,6 +76,13 @@ class ShardedCopy(torch.nn.Module):
 
     def forward(self, *arguments: Any, **options: Any) -> Any:
         """Runs the original model with this copy's weights. This is a collective: all ranks must call it."""
+        output = self._run(arguments, options)
+        if not torch.is_grad_enabled():
+            return output
+        inputs = [one for one in _tensors_in((arguments, options)) if one.requires_grad]
+        return _refusing_backward(output, inputs) if inputs else output
+
+    def _run(self, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
         model, fence = self._lender
         check_gathered(parameters_in(model))
         fence()
@@ -101,6 +116,73 @@ class ShardedCopy(torch.nn.Module):
     def _drop_unaveraged(self, state: dict[str, Any], prefix: str, *_: Any) -> None:
         for key in (*(place.state_name for place in self._left_out), *with_extra_state(self._lender[0])):
             state.pop(prefix + key, None)
+
+
+class _NoBackward(torch.autograd.Function):
+    """Makes an output depend on the inputs, and raises if a backward pass reaches it.
+
+    By then the model has its raw weights again, which FSDP would all-gather for the backward pass. The forward pass
+    does not raise, because a script may detach the output.
+    """
+
+    generate_vmap_rule = True
+
+    @staticmethod
+    def forward(output: torch.Tensor, *_: torch.Tensor) -> torch.Tensor:
+        return output.detach()
+
+    @staticmethod
+    def setup_context(*_: Any) -> None:
+        pass
+
+    @staticmethod
+    def jvp(_context: Any, *tangents: Any) -> Any:
+        return tangents[0]
+
+    @staticmethod
+    def backward(*_: Any) -> Any:
+        raise RuntimeError(_NO_BACKWARD)
+
+
+def _refusing_backward(output: Any, inputs: list[torch.Tensor]) -> Any:
+    def link(tensor: torch.Tensor) -> Any:
+        is_computed = (tensor.is_floating_point() or tensor.is_complex()) and not any(tensor is one for one in inputs)
+        return _NoBackward.apply(tensor, *inputs) if is_computed else tensor
+
+    hides_tensors = hasattr(output, "__dict__") and not _tensors_in(output)  # A Distribution does.
+    if hides_tensors:
+        raise RuntimeError(_NO_BACKWARD)
+    return _mapped(link, output)
+
+
+def _tensors_in(value: Any) -> list[torch.Tensor]:
+    found: list[torch.Tensor] = []
+    for leaf in tree_leaves(value):
+        if isinstance(leaf, torch.Tensor):
+            found.append(leaf)
+        elif fields := _fields(leaf):
+            found += _tensors_in(fields)
+    return found
+
+
+def _mapped(function: Callable[[torch.Tensor], Any], value: Any) -> Any:
+    """Applies `function` to the tensors in containers and dataclasses, which is where FSDP looks for them."""
+
+    def of_leaf(leaf: Any) -> Any:
+        if isinstance(leaf, torch.Tensor):
+            return function(leaf)
+        if fields := _fields(leaf):
+            leaf = copy.copy(leaf)
+            for name, field in _mapped(function, fields).items():
+                object.__setattr__(leaf, name, field)  # The dataclass may be frozen.
+        return leaf
+
+    return tree_map(of_leaf, value)
+
+
+def _fields(value: Any) -> dict[str, Any]:
+    fields = dataclasses.fields(value) if dataclasses.is_dataclass(type(value)) else ()
+    return {field.name: getattr(value, field.name) for field in fields if hasattr(value, field.name)}
 
 
 def _like(held: Held, tensor: torch.Tensor, device: torch.device | None) -> torch.Tensor:

@@ -14,6 +14,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from emad._ema import reader, replica_weights
+from emad._group import copies
 from emad._ranks import rendezvous
 from torch.nn.parallel import DistributedDataParallel
 
@@ -178,7 +179,7 @@ def rank_0_is_behind(rank):
 
             def wait(*arguments, barriers=barriers, await_step=await_step):
                 next(barriers, int)()
-                await_step(*arguments)
+                return await_step(*arguments)
 
             job.train(5)
             with mock.patch.object(reader, "await_step", wait), refused(parts):
@@ -199,20 +200,29 @@ def ranks_that_have_just_averaged_their_weights():
 
 
 def large_models(rank):
-    """Only a few small parameters are noted at each update, and a large one in which the ranks part is found later."""
+    """The ranks part in one large parameter, in the last update before the read."""
     for parts, dtype in itertools.product((False, True), (torch.float32, torch.bfloat16)):
         net = Net()
         net.large = torch.nn.Parameter(torch.full((1001, 1001), 0.1, dtype=dtype))
         net.small = torch.nn.ParameterList(torch.ones(40) for _ in range(40))
         job = Job("ModelEmaV3", net, is_wrapped=False, name=f"large-{parts}-{dtype}").leave_ddp(parts=False).train(12)
-        with mock.patch.object(torch, "_foreach_norm", wraps=torch._foreach_norm) as norms:
-            job.train(20)
-        for call in norms.call_args_list:
-            assert len(call.args[0]) <= 16 and sum(map(torch.numel, call.args[0])) < 1000
         net.large.data[0] = 1 + rank * parts
-        job.train(61)
+        job.train(1)
         net.large.data[1] = 0
         read_on_rank_1(job, parts)
+
+
+def a_frozen_base_is_read_only_if_it_was_written(rank):
+    net = Net()
+    net.base = torch.nn.Parameter(torch.ones(50, 50), requires_grad=False)
+    job = Job("ModelEmaV3", net, name="base", non_blocking=True).train(12)
+    with mock.patch.object(torch, "_foreach_norm", wraps=torch._foreach_norm) as norms:
+        job.train(2)
+    assert norms.call_count == 2 * rank
+    assert not any(one is net.base for call in norms.call_args_list for one in call.args[0])
+    job.ema.flush()
+    net.base.add_(1 + rank)
+    read_on_rank_1(job.train(1), differs=True)
 
 
 def ranks_that_go_back(rank):
@@ -225,7 +235,7 @@ def ranks_that_go_back(rank):
         if rank < loaders:
             job.ema.load_state_dict(state)
         job.train(count).check_readable()
-        read_on_rank_1(job.leave_ddp(parts).train(10), parts)
+        read_on_rank_1(job.leave_ddp(parts).train(2), parts)
 
 
 def equal_ranks_that_clip_after_the_update():
@@ -241,11 +251,7 @@ def equal_ranks_that_clip_after_the_update():
 
 @mock.patch.object(replica_weights, "_WRITER_SECONDS", 3600)
 def equal_ranks_with_other_counts(rank):
-    job = Job("ModelEmaV3", Net(), name="uneven").train(12)
-    for _ in range(3):
-        with job.model.join():
-            job.train(5 if rank else 7)
-        job.kind.shown(job.ema)
+    job = Job("ModelEmaV3", Net(), name="left-out").train(12)
     job.train(2).leave_ddp(parts=False)
     with mock.patch.object(job, "kind", mock.Mock()) if rank else contextlib.nullcontext():
         job.train(1)  # Rank 1 leaves out this update, and makes the next one before rank 0 does.
@@ -255,10 +261,38 @@ def equal_ranks_with_other_counts(rank):
     job.close()
 
 
-def equal_ranks_with_a_function_of_their_own():
-    def halve(average, weight, _count):
-        return (average + weight) / 2
+def uneven_inputs(rank):
+    """Under join() each rank has rank 0's EMA, whichever has more batches."""
+    for every, epochs in itertools.product((1, 2), ([(7, 5), (4, 6), (4, 6)], [(4, 6), (4, 4), (6, 4)])):
+        job = Job("ModelEmaV3", Net(), name=f"uneven-{every}-{epochs[0][0]}", every=every).train(12)
+        for counts in epochs:
+            with job.model.join():
+                job.train(counts[rank])
+            if rank == 0:
+                job.ema.flush()
+            dist.barrier()
+            mine = [one.detach().clone() for one in job.kind.shown(job.ema)]
+            for one in mine:
+                dist.broadcast(first := one.clone(), 0)
+                torch.testing.assert_close(one, first, rtol=0, atol=2e-6)
+        job.close()
 
+
+def later_reads_do_not_wait_for_the_updates_that_rank_0_has_left_out(rank):
+    job = Job("ModelEmaV3", Net(), name="surplus").train(12)
+    with job.model.join():
+        job.train(3 + 2 * rank)
+    job.check_readable()
+    with mock.patch.object(copies, "has_uneven_inputs", return_value=False):
+        job.train(2).check_readable()
+    job.close()
+
+
+def halve(average, weight, _count):
+    return (average + weight) / 2
+
+
+def ranks_with_a_function_of_their_own():
     job = Job("AveragedModel", Net(), name="unused")
     ours = emad.torch.AveragedModel(job.net, avg_fn=halve, name="function")
     theirs = torch.optim.swa_utils.AveragedModel(job.net, avg_fn=halve)
@@ -267,6 +301,10 @@ def equal_ranks_with_a_function_of_their_own():
         ours.update_parameters(job.net)
         theirs.update_parameters(job.net)
     assert all(map(torch.equal, ours.module.parameters(), theirs.module.parameters()))
+    job.leave_ddp(parts=True).train(1)
+    ours.update_parameters(job.net)
+    with refused(True):
+        ours(torch.arange(8))
     job.close()
     ours.close()
 
@@ -325,7 +363,7 @@ def an_average_without_its_count():
 
 
 @pytest.mark.skipif(not dist.is_available(), reason="this PyTorch has no process groups")
-@pytest.mark.parametrize("part", ["random", "late", "start", pytest.param("many", marks=pytest.mark.long)])
+@pytest.mark.parametrize("part", ["random", "late", "join", "start", pytest.param("many", marks=pytest.mark.long)])
 def test_each_rank_has_its_own_ema_or_an_error(daemon, part):
     from pages import upgrade_step
     from ranks import run_ranks
@@ -351,13 +389,17 @@ if __name__ == "__main__":
             rank_0_is_behind(dist.get_rank())
             ranks_that_have_just_averaged_their_weights()
             large_models(dist.get_rank())
+            a_frozen_base_is_read_only_if_it_was_written(dist.get_rank())
             ranks_that_go_back(dist.get_rank())
             equal_ranks_that_clip_after_the_update()
             equal_ranks_with_other_counts(dist.get_rank())
             equal_ranks_that_write_to_the_average(dist.get_rank())
+        case "join":
+            uneven_inputs(dist.get_rank())
+            later_reads_do_not_wait_for_the_updates_that_rank_0_has_left_out(dist.get_rank())
         case "start":
             only_rank_0_loads(dist.get_rank())
-            equal_ranks_with_a_function_of_their_own()
+            ranks_with_a_function_of_their_own()
             an_ensemble(dist.get_rank())
             an_average_without_its_count()
     dist.destroy_process_group()

@@ -21,8 +21,9 @@ from .source import Read, Tensors
 
 
 class OwnStatistics:
-    def __init__(self, session: Session, is_wanted: bool) -> None:
+    def __init__(self, session: Session, is_callback: bool, has_own_function: bool) -> None:
         self._session, module = session, session.source.module
+        self._is_wanted = is_wanted = not (is_callback or has_own_function)
         layers = layers_in(module) if is_wanted and session.topology.follows and module is not None else ()
         own = (one for one in layers if not isinstance(one, torch.nn.SyncBatchNorm))
         found = {id(getattr(one, key, None)) for one in own for key in ("running_mean", "running_var")}
@@ -31,12 +32,13 @@ class OwnStatistics:
         self._values = {name: _widened(place.raw()) for name, place in self._places.items()}
         self._rules: dict[str, str] = {}  # What the main profile does with each of them, such as "average" or "copy".
         self._has_started = self._are_rules_known = False
-        self._is_wanted, self._weights, self._shares = is_wanted, ReplicaWeights(session), KeptShares()
+        self._weights, self._shares = ReplicaWeights(session, is_callback, has_own_function), KeptShares()
         self._new: dict[str, Place] = {}  # The parameters that differ for the first time in this update.
         self._last_step = 0  # That of the EMA before this update.
 
     def before_push(self, target: Any, call: int, last_step: int) -> None:
         differing = self._weights.compare(target, call)
+        self._weights.publish()
         if differing and self._session.topology.follows:
             self._new = {name: place for name, place in differing.items() if name not in self._places}
             self._last_step = last_step
@@ -61,12 +63,12 @@ class OwnStatistics:
                 self._values[canonical_name(name)] = _widened(value, None if place.is_buffer else "cpu")
         self._has_started = True
 
-    def update(self, before: int, read: Read) -> None:
+    def update(self, before: int, read: Read, is_recovering: bool) -> None:
         """Follows an update that has advanced the schedule from position `before`."""
         session, count = self._session, self._session.record.count
         new, self._new = self._new, {}
-        if self._is_wanted and session.record.pushed_step == count.updates:
-            self._weights.on_push()
+        if session.record.pushed_step == count.updates:
+            self._weights.on_push(is_recovering)
         if not (self._places or new):
             return
         decay = self._shares.of(session.record.specification, before, count.updates - count.uncounted)

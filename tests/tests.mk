@@ -61,8 +61,8 @@ $(unit_programs) $(integration_programs) $(bench_programs): %: %.o $(B)/emad.a
 	$(linked)
 # What the fuzz targets need is compiled for them alone, and therefore no more than that.
 parsers := $(proto) $(call objects_of,daemon/core/common/% daemon/core/config/% daemon/core/http/web_% daemon/io/config_file.c \
-	daemon/core/store/undo_note.c client/join/% client/stored/% \
-	$(addprefix client/files/,input_file.c warnings.c))
+	daemon/core/store/undo_note.c client/connection/error.c client/join/% client/stored/% \
+	$(addprefix client/files/,input_file.c temporary.c warnings.c))
 $(fuzz_programs): %: %.o $(parsers)
 	$(linked)
 

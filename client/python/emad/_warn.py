@@ -25,8 +25,8 @@ class ResumeWarning(EmadWarning):
     - A job that does not train reads the stored EMA if it has the run's latest weights. Otherwise it reads its own
       weights, with this warning, and its scores are not stored.
 
-    If a sharded job resumes by name, all ranks must make its first ``save()`` or ``score()`` before an update. One
-    rank cannot tell whose weights it has, so it waits for ``timeout``, and then takes the stored run with this warning.
+    If a sharded job has loaded weights from which a new EMA starts, its ``save()`` needs all ranks until the first
+    update. If the sharding has changed, a lone rank waits for ``timeout``, and takes the stored run with this warning.
 
     If the name already has a run, emad keeps a copy of the model's initial weights in host memory (one per node under
     DDP) until the job updates the EMA, loads a state, or reads the stored version that matches its weights. You may

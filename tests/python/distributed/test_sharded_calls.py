@@ -1,5 +1,6 @@
 """Calls that a sharded model makes hard: those of one rank alone, and a forward pass whose input needs a gradient."""
 
+import pytest
 from ranks import need_gloo, run_ranks
 from test_reruns_ranks import LOADED, PROGRAM
 
@@ -79,3 +80,88 @@ dist.destroy_process_group()
 
 def test_all_ranks_can_flush_after_one_has_flushed_alone(daemon, tmp_path, name):
     run_ranks(daemon, ["-c", JOB + FLUSH, name, "shards", tmp_path, "1"])
+
+
+ALONE = """
+import pytest
+
+
+def alone(job, work, seconds=1800):  # A rank that waited that long would fail the test.
+    dist.barrier()
+    if dist.get_rank() == 1:
+        with impatient(job, seconds):
+            work()
+    dist.barrier()
+
+
+def resumed(saved, is_optimizer_first=False, **options):
+    job = Job(9).make(**options)
+    if is_optimizer_first:
+        job.optimizer.load_state_dict(copy.deepcopy(saved.optimizer.state_dict()))
+    job.load(saved, optimizer=not is_optimizer_first)
+    job.expected, job.count = saved.expected, saved.count
+    return job
+
+
+def checkpoint_of(job):
+    job.ema.flush()
+    dist.barrier()
+    client.checkpoint(name)
+    saved = Job(8).load(job)
+    saved.ema = job.ema
+    return saved
+
+
+def train(seed):
+    job = Job(seed).make().train()
+    return checkpoint_of(job), job.train().end()
+
+
+archived = train(0)[1]
+earlier, newest = train(1)
+warnings.simplefilter("error", emad.ResumeWarning)
+for saved, options in ((archived, {}), (earlier, {"is_optimizer_first": True}), (earlier, {"optimizer": None})):
+    job = resumed(saved, **options)
+    alone(job, lambda: check_file(job, job.count, job.expected))
+    job.ema.close()
+    dist.barrier()
+
+job = resumed(newest)
+alone(job, lambda: check_file(job, 6, job.expected))
+job.load(earlier)  # The first answer must not serve for the second checkpoint.
+alone(job, lambda: pytest.raises(emad.TimeoutError, job.ema.save, path), 0.1)
+check_file(job, 3, job.expected)
+job.ema.close()
+dist.barrier()
+
+job = resumed(earlier)
+job.ema.state_dict()
+ema, job.ema = job.ema, None
+job.train(1).ema = ema  # A step without an update is no load, so what all ranks have read still holds.
+alone(job, lambda: check_file(job, 3, job.expected))
+job.ema.close()
+dist.barrier()
+
+warnings.simplefilter("ignore", emad.ResumeWarning)
+job = resumed(earlier)
+alone(job, lambda: job.ema.score(loss=3))
+assert client.scores(name)["loss"]["best"]["step"] == 3
+job.train(1).end()
+assert [(row["step"], row["value"]) for row in client.scores(name)["loss"]["scores"]] == [(3, 3)]
+
+other = Job(2).train()  # A new EMA starts from these weights, of which one rank has only a part.
+for one in (name + "/new", name):
+    job = Job(9).make(one).load(other)
+    alone(job, lambda: pytest.raises(emad.TimeoutError, job.ema.save, path), 0.1)
+    alone(job, lambda: job.ema.score(loss=1), 0.1)
+    assert one != name or client.scores(name)["loss"]["best"]["value"] == 3
+    job.train(1).end()
+assert [(row["step"], row["value"]) for row in client.scores(name)["loss"]["scores"]] == [(0, 1)]
+dist.barrier()
+dist.destroy_process_group()
+"""
+
+
+@pytest.mark.parametrize("layout", ["shards", pytest.param("flat", marks=pytest.mark.long)])
+def test_one_rank_saves_and_scores_the_ema_that_the_job_resumes(own_daemon, tmp_path, name, layout):
+    run_ranks(own_daemon, ["-c", JOB + ALONE, name, layout, tmp_path, "1"])

@@ -20,6 +20,7 @@ _WORD_SECONDS = 5.0  # A wait that takes longer than this logs a warning.
 _ANSWER_SECONDS = 1.0  # The time limit for asking the store which ranks are missing. The network may be down.
 _LATE_SECONDS = 5.0  # The extra time after a deadline for the store to report whether all ranks arrived.
 _PAUSE_SECONDS_MAX = 0.1
+_RECHECK_SECONDS = 0.5
 _NAMED_MAX = 4
 
 # Counts the EMAs that this process has started to create, keyed by the first global rank of their group.
@@ -101,8 +102,9 @@ class Meeting:
             ) from error
 
     def await_all(
-        self, what: str, step: int, seconds: float, is_renewed: bool = True, is_optional: bool = False
-    ) -> None:
+        self, what: str, step: int, seconds: float, is_renewed: bool = True, is_optional: bool = False,
+        is_needless: Callable[[], bool] | None = None,
+    ) -> None:  # fmt: skip
         """Waits for all ranks, and raises TimeoutError if some do not arrive.
 
         Call it before collectives that a script might start on only some ranks, which would otherwise hang.
@@ -113,6 +115,7 @@ class Meeting:
             seconds: The timeout. The timeout of init_process_group() applies if it is shorter.
             is_renewed: Restart the timeout as long as a daemon reports progress to any rank.
             is_optional: Ranks may also make the call alone. The others skip such calls, to count alike again.
+            is_needless: Called every half second of the wait. If it returns True, the timeout ends at once.
         """
         if self._store is None:
             return
@@ -139,7 +142,9 @@ class Meeting:
             contextlib.suppress(queue.Empty),
         ):
             while asking.is_alive() and (left := patience.deadline + _LATE_SECONDS - time.monotonic()) > 0:
-                asking.join(left)
+                asking.join(left if is_needless is None else min(left, _RECHECK_SECONDS))
+                if is_needless is not None and asking.is_alive() and is_needless():
+                    patience.deadline, is_needless = time.monotonic(), None
             answer = answers.get_nowait()
             if answer == b"all":
                 return

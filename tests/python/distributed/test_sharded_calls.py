@@ -1,6 +1,7 @@
 """Calls that a sharded model makes hard: those of one rank alone, and a forward pass whose input needs a gradient."""
 
 import pytest
+from pages import upgrade_step
 from ranks import need_gloo, run_ranks
 from test_reruns_ranks import LOADED, PROGRAM
 
@@ -56,6 +57,7 @@ dist.destroy_process_group()
 
 
 def test_the_averaged_module_never_drops_the_gradient_of_its_input_silently(daemon, tmp_path, name):
+    assert upgrade_step("A backward pass through") == ["torch.no_grad()", "average_parameters()"]
     run_ranks(daemon, ["-c", JOB + GRADIENT, name, "shards", tmp_path, "1"])
 
 
@@ -164,4 +166,5 @@ dist.destroy_process_group()
 
 @pytest.mark.parametrize("layout", ["shards", pytest.param("flat", marks=pytest.mark.long)])
 def test_one_rank_saves_and_scores_the_ema_that_the_job_resumes(own_daemon, tmp_path, name, layout):
+    assert upgrade_step("one rank's `save()` raises") == ["save()"]
     run_ranks(own_daemon, ["-c", JOB + ALONE, name, layout, tmp_path, "1"])

@@ -6,7 +6,7 @@ exchanged. Only when a replica reads its averaged module does it compare norms w
 writer's latest steps.
 
 The replica's norms must date from an update, because a script may write to the weights afterwards, and version counters
-miss writes through .data. So a replica reads its parameters whenever the writer copies its own, which takes longer.
+miss writes through .data. So a replica reads all its parameters at each update in which the writer copies its own.
 """
 
 from __future__ import annotations

@@ -84,7 +84,7 @@ def test_all_ranks_can_flush_after_one_has_flushed_alone(daemon, tmp_path, name)
     run_ranks(daemon, ["-c", JOB + FLUSH, name, "shards", tmp_path, "1"])
 
 
-ALONE = """
+RESUMES = """
 import pytest
 
 
@@ -117,8 +117,9 @@ def checkpoint_of(job):
 def train(seed):
     job = Job(seed).make().train()
     return checkpoint_of(job), job.train().end()
+"""
 
-
+ALONE = """
 archived = train(0)[1]
 earlier, newest = train(1)
 warnings.simplefilter("error", emad.ResumeWarning)
@@ -144,13 +145,14 @@ alone(job, lambda: check_file(job, 3, job.expected))
 job.ema.close()
 dist.barrier()
 
-warnings.simplefilter("ignore", emad.ResumeWarning)
+warnings.simplefilter("error", emad.MetricWarning)
 job = resumed(earlier)
 alone(job, lambda: job.ema.score(loss=3))
 assert client.scores(name)["loss"]["best"]["step"] == 3
 job.train(1).end()
 assert [(row["step"], row["value"]) for row in client.scores(name)["loss"]["scores"]] == [(3, 3)]
 
+warnings.simplefilter("ignore", emad.ResumeWarning)
 other = Job(2).train()  # A new EMA starts from these weights, of which one rank has only a part.
 for one in (name + "/new", name):
     job = Job(9).make(one).load(other)
@@ -167,4 +169,60 @@ dist.destroy_process_group()
 @pytest.mark.parametrize("layout", ["shards", pytest.param("flat", marks=pytest.mark.long)])
 def test_one_rank_saves_and_scores_the_ema_that_the_job_resumes(own_daemon, tmp_path, name, layout):
     assert upgrade_step("one rank's `save()` raises") == ["save()"]
-    run_ranks(own_daemon, ["-c", JOB + ALONE, name, layout, tmp_path, "1"])
+    run_ranks(own_daemon, ["-c", JOB + RESUMES + ALONE, name, layout, tmp_path, "1"])
+
+
+VALIDATED = """
+def warned(work):
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        work()
+    return " ".join(str(one.message) for one in caught)
+
+
+def resume(state):
+    job = resumed(saved, name=name)
+    if state:
+        job.ema.load_state_dict(state)
+    job.ema.state_dict()
+    for rank in (1, 0):  # Under DDP, rank 0's score opens the run.
+        if dist.get_rank() == rank:
+            job.ema.score(loss=3)
+        dist.barrier()
+    return job
+
+
+base = name
+for case in ("name", "state", "state ahead of the run", "evaluation"):
+    name = f"{base}/{case.replace(' ', '-')}"
+    job = Job(0).make(name).train()
+    state, saved = copy.deepcopy(job.ema.state_dict()), checkpoint_of(job) if case == "name" else Job(8).load(job)
+    saved.ema = job.ema
+    job.train().end()
+    if case == "state ahead of the run":  # As if a crash had lost the run's last steps.
+        first, later = state, Job(9).make(name).load(job).train().end()
+        state, saved = later.ema.state_dict(), later
+        job = Job(9).make(name)
+        job.ema.load_state_dict(first)
+        job.ema.update(job.model)
+        job.ema.close()
+        dist.barrier()
+    if case == "evaluation":  # Without an update the daemon never gets this version.
+        if layout == "shards":
+            jobs = []
+            assert not warned(lambda: jobs.append(resume(state)))
+            assert "is no longer in memory" in warned(jobs[0].ema.close)
+            assert client.scores(name)["loss"]["best"]["step"] == 3
+        continue
+    assert not (said := warned(lambda: resume(case != "name" and state).train(2).end())), (case, said)
+    best = client.scores(name)["loss"]["best"]
+    with client.view(best["model"]) as view:
+        assert view.step == saved.count
+        torch.testing.assert_close([view.tensor(key) for key in ("0.weight", "0.bias", "2.weight", "2.bias")], saved.expected)
+dist.barrier()
+dist.destroy_process_group()
+"""
+
+
+@pytest.mark.parametrize("layout", ["shards", "replicas"])
+def test_a_resume_that_validates_before_its_first_update_gives_no_warning(own_daemon, tmp_path, name, layout):
+    run_ranks(own_daemon, ["-c", JOB + RESUMES + VALIDATED, name, layout, tmp_path, "1"])

@@ -226,3 +226,37 @@ dist.destroy_process_group()
 @pytest.mark.parametrize("layout", ["shards", "replicas"])
 def test_a_resume_that_validates_before_its_first_update_gives_no_warning(own_daemon, tmp_path, name, layout):
     run_ranks(own_daemon, ["-c", JOB + RESUMES + VALIDATED, name, layout, tmp_path, "1"])
+
+
+COUNTED = """
+def check_count(job):
+    assert job.ema.updates == job.count, (job.ema.updates, job.count)
+
+
+earlier, newest = train(0)
+other = Job(2).train()
+warnings.simplefilter("error", emad.EmadWarning)
+job = resumed(earlier)
+for saved in (earlier, other, newest, earlier):
+    check_count(job.load(saved))
+    dist.barrier()
+alone(job, lambda: check_file(job, 3, job.expected))  # Reading the count has fetched no values.
+job.ema.close()
+dist.barrier()
+
+job = Job(9).make().load(other)
+alone(job, lambda: check_count(job), 0.1)
+alone(job, lambda: check_count(job))  # A rank waits only once for the same weights.
+job.ema.close()
+dist.barrier()
+
+job = resumed(earlier)
+alone(job, lambda: check_count(job))
+job.check().train(1).end()
+dist.destroy_process_group()
+"""
+
+
+@pytest.mark.parametrize("layout", ["shards", pytest.param("flat", marks=pytest.mark.long)])
+def test_the_update_count_is_that_of_the_loaded_weights(own_daemon, tmp_path, name, layout):
+    run_ranks(own_daemon, ["-c", JOB + RESUMES + COUNTED, name, layout, tmp_path, "1"])

@@ -217,7 +217,8 @@ for case in ("name", "state", "state ahead of the run", "evaluation"):
     best = client.scores(name)["loss"]["best"]
     with client.view(best["model"]) as view:
         assert view.step == saved.count
-        torch.testing.assert_close([view.tensor(key) for key in ("0.weight", "0.bias", "2.weight", "2.bias")], saved.expected)
+        values = [view.tensor(key) for key in ("0.weight", "0.bias", "2.weight", "2.bias")]
+        torch.testing.assert_close(values, saved.expected)
 dist.barrier()
 dist.destroy_process_group()
 """

@@ -288,8 +288,11 @@ TABLE = {
         (Facts("use", NEWEST, loaded=RAW, resume="auto"), Action.RESTORE, Reason.OWN_STATE, 8, 0),
     "copy of the weights takes their step in an evaluation":
         (Facts("use", NEWEST, loaded=RAW, is_training=False), Action.RESTORE, Reason.OWN_STATE, 8, 0),
-    "average that is in the model too stays the run's":
-        (Facts("use", Run(8, values="same"), loaded=RAW, optimizer="fresh"), Action.CONTINUE, Reason.OWN_STATE, 8, 0),
+    "average that is in the model too starts a new run with a fresh optimizer":
+        (Facts("use", Run(8, values="same"), loaded=RAW, optimizer="fresh"),
+         Action.START_NEW, Reason.OTHER_STATE, 0, 0),
+    "average that is in the model too stays the run's with a loaded optimizer":
+        (Facts("use", Run(8, values="same"), loaded=RAW, optimizer="stepped"), Action.CONTINUE, Reason.OWN_STATE, 8, 0),
     "newest values overrule the count of the optimizer":
         (Facts("use", Run(8, values="same"), loaded=UNCOUNTED, optimizer_steps=9),
          Action.CONTINUE, Reason.OWN_STATE, 8, 0),

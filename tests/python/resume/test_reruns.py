@@ -78,6 +78,9 @@ class Job:
     def save(self):
         self.saved = copy.deepcopy([self.model.state_dict(), self.optimizer.state_dict(), self.step])
 
+    def save_average(self):
+        self.saved = [copy.deepcopy(self.case.module(self.ema, self.model).state_dict())]
+
     def load(self):
         self.load_model()
         self.optimizer.load_state_dict(self.saved[1])
@@ -128,9 +131,11 @@ def test_a_script_gives_the_original_s_values_whatever_the_name_held(client, nam
 
 @pytest.mark.parametrize("gives_optimizer", [True, False])
 @pytest.mark.parametrize("loads", ["load_model load_module", "load_module load_model read"])
-@pytest.mark.parametrize("kind", CLASSES)
-def test_a_second_stage_may_load_the_raw_weights_into_the_ema_too(client, name, kind, loads, gives_optimizer):
-    saved, script = Job(kind, name=name, client=client).run("make train save").saved, f"make {loads} train read"
+@pytest.mark.parametrize(
+    ("kind", "save"), [*((kind, "save") for kind in CLASSES), ("ModelEMA", "save_average"), ("EMA", "save_average")]
+)
+def test_a_second_stage_may_load_its_weights_into_the_ema_too(client, name, kind, save, loads, gives_optimizer):
+    saved, script = Job(kind, name=name, client=client).run(f"make train {save}").saved, f"make {loads} train read"
     job = Job(kind, gives_optimizer=gives_optimizer, name=name, client=client).run(script, saved)
     assert job.reads == Job(kind).run(script, saved).reads and not job.warnings
 

@@ -103,6 +103,31 @@ class Job:
         self.ema.load_state_dict(self.saved[3])
 
 
+class Counted(Job):
+    """Scripts that touch the `step` buffer of ema_pytorch's class."""
+
+    def keep(self):
+        self.saved.append(copy.deepcopy(self.ema.ema_model.state_dict()))
+
+    def load_average(self):
+        self.ema.ema_model.load_state_dict(self.saved[3])
+
+    def fill_step(self):
+        self.ema.step.fill_(0)
+
+    def assign_step(self):
+        self.ema.step = torch.tensor(0)
+
+    def print_step(self):
+        assert self.ema.step >= 0
+
+    def write_back(self):  # as DDP's broadcast does
+        dict(torch.nn.Sequential(self.ema).named_buffers())["0.step"].add_(0)
+
+    def convert(self):  # as to() does
+        self.ema._apply(lambda one: one if one.is_floating_point() else one.clone())
+
+
 SCRIPTS = [
     "make train read", "make read train read", "pretrained make train read", "make pretrained read train read", "make head train read",
     "make steps read train read", "make save steps load train read", "steps make train read",
@@ -138,6 +163,26 @@ def test_a_second_stage_may_load_its_weights_into_the_ema_too(client, name, kind
     saved, script = Job(kind, name=name, client=client).run(f"make train {save}").saved, f"make {loads} train read"
     job = Job(kind, gives_optimizer=gives_optimizer, name=name, client=client).run(script, saved)
     assert job.reads == Job(kind).run(script, saved).reads and not job.warnings
+
+
+@pytest.mark.parametrize("is_stored", [True, False])
+@pytest.mark.parametrize(
+    ("loads", "zero"),
+    [("load load_average", "assign_step"), ("load load_average read", "fill_step write_back"), ("load", "fill_step")],
+)
+def test_a_step_of_0_starts_the_schedule_again(client, name, zero, loads, is_stored):
+    first = Counted("EMA", name=name if is_stored else f"{name}/other", client=client).run("make train save keep")
+    script = f"make {loads} {zero} train read"
+    job = Counted("EMA", name=name, client=client).run(script, first.saved)
+    original = Counted("EMA").run(script, first.saved)
+    assert (job.reads[-1]["3.weight"], job.ema.step) == (original.reads[-1]["3.weight"], original.ema.step)
+
+
+@pytest.mark.parametrize("script", ["print_step write_back", "write_back print_step", "print_step convert print_step"])
+def test_a_step_that_is_only_written_back_is_no_count(client, name, script):
+    saved = Job("EMA", name=name, client=client).run("make train save").saved
+    job = Counted("EMA", name=name, client=client).run(f"make load {script} train read", saved)
+    assert job.reads == Job("EMA").run("make train train read").reads and job.ema.step == 10
 
 
 @pytest.mark.parametrize("options", [{}, {"resume": "never"}, {"name": None}])

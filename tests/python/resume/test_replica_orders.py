@@ -23,6 +23,7 @@ from emad._ema.session import Session
 from emad._ema.state import Count, Header, Incoming
 from emad._group.copies import Note
 from emad._push.every import Every
+from emad._warn import Deferred
 
 STATES = {
     name: Incoming((name,), step, None, Header(Count(step), step, every, "ema", ()))
@@ -48,6 +49,9 @@ class Script:
 
     def drop_start(self):
         """There are no weights."""
+
+    def marks(self):
+        """Nor is there an optimizer."""
 
 
 class Rank0(NamedTuple):
@@ -135,7 +139,9 @@ class Bench:
         vars(pusher).update(_session=session, offset=0, _trial_step=0, is_in_step=False)
         pusher.every = Every(None, session.topology, pusher._on_new_every)
         expected = lambda: SimpleNamespace(updates=STORED.updates)
-        self.inquiry = SimpleNamespace(opening=SimpleNamespace(replaces=False), expected=expected, is_loaded_late=bool)
+        opening = SimpleNamespace(replaces=False, is_asked=False)
+        self.inquiry = SimpleNamespace(opening=opening, expected=expected, is_loaded_late=bool)
+        self.read_warning = Deferred()
         self.follower = replicas.Follower(session, pusher, None, self, self, None)
         self.follower._has_values = lambda copy, state: copy is not None and copy.state.profiles == state.profiles
         monkeypatch.setattr(replicas, "Script", lambda _: Script())

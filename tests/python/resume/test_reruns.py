@@ -96,6 +96,19 @@ class Job:
         else:
             self.case.module(self.ema, self.model).load_state_dict(self.saved[0])
 
+    def score(self):
+        if self.options:
+            self.ema.score(loss=self.step)
+
+    def keep(self):
+        self.saved.append(copy.deepcopy(self.case.module(self.ema, self.model).state_dict()))
+
+    def load_average(self):
+        self.case.module(self.ema, self.model).load_state_dict(self.saved[3])
+
+    def set_updates(self):
+        self.ema.updates = self.step
+
     def save_ema(self):
         self.saved.append(copy.deepcopy(self.ema.state_dict()))
 
@@ -105,12 +118,6 @@ class Job:
 
 class Counted(Job):
     """Scripts that touch the `step` buffer of ema_pytorch's class."""
-
-    def keep(self):
-        self.saved.append(copy.deepcopy(self.ema.ema_model.state_dict()))
-
-    def load_average(self):
-        self.ema.ema_model.load_state_dict(self.saved[3])
 
     def fill_step(self):
         self.ema.step.fill_(0)
@@ -258,6 +265,30 @@ def test_each_load_before_the_first_update_gets_its_own_ema(client, name, tmp_pa
     saved = checkpoints[2][0]
     found, wanted = job.run("load train read", saved).reads, Job(kind).run("load make train read", saved).reads
     assert (found[-2], found[-1]["3.weight"]) == (wanted[0], wanted[1]["3.weight"])
+
+
+@pytest.mark.filterwarnings("ignore::emad.ResumeWarning")
+@pytest.mark.parametrize(("loads", "gives_optimizer"), [("load", True), ("load", False), ("load load_average", False)])
+@pytest.mark.parametrize("is_first_stored", [True, False])
+def test_a_score_does_not_hide_the_next_load(client, name, is_first_stored, loads, gives_optimizer):
+    wanted = Job("ModelEMA", name=name, client=client).run("make train train save keep").saved
+    first = Job("ModelEMA", 1, name=name if is_first_stored else f"{name}/1", client=client).run("make train save keep")
+    job = Job("ModelEMA", 2, gives_optimizer, name=name, client=client)
+    job.make()
+    job.saved = first.saved
+    for word in f"{loads} read score".split():
+        getattr(job, word)()
+    job.run(f"{loads} read score train read", wanted)
+    assert job.reads[3:] == Job("ModelEMA").run("make train train read train read").reads[1:]
+    assert [row["step"] for row in client.scores(name)["loss"]["scores"]] == [10]
+
+
+def test_an_optimizer_that_is_loaded_after_a_score_keeps_the_loaded_average(client, name):
+    saved = Job("ModelEMA", name=name, client=client).run("make train save keep").saved
+    saved[3]["3.weight"] *= 1.01
+    script = "make load load_average {} load train read"
+    job = Job("ModelEMA", name=name, client=client).run(script.format("score"), saved)
+    assert job.reads == Job("ModelEMA").run(script.format("set_updates"), saved).reads
 
 
 def test_the_averaged_module_follows_each_load_under_a_new_name(client, name):

@@ -55,6 +55,11 @@ def on_open(record: Record, copy: Copy | None = None, **changes: Any) -> Record:
     return _with_values(record, Reading(copy), phase=Phase.OPEN, **changes)
 
 
+def on_reload(record: Record, state: Incoming | None) -> Record:
+    """The script loads another checkpoint after a score. `state` has the values that it had given without a count."""
+    return _with_values(record, Reading(state=state), phase=Phase.PENDING, pushed_step=0)
+
+
 def on_follow(record: Record, phase: Phase) -> Record:
     """A DDP replica has finished a load, whose count replaces one that the script had assigned."""
     return record._replace(reading=record.reading._replace(assigned=None), phase=phase, mismatch="none")

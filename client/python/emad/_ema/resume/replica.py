@@ -175,6 +175,12 @@ def on_displaced(replica: Replica, news: News) -> Next:
     return after._replace(record=events.on_open(after.record, after.record.reading.copy, mismatch="none"))
 
 
+def goes_by_weights(note: Note) -> bool:
+    """Whether loading a checkpoint may change the EMA that rank 0 reads. A score opens the run only until then."""
+    is_scored = _is_open(note) and note.has_loaded and not (note.loads or note.calls)
+    return not note.has_failed and (is_scored or note.phase == Phase.PENDING.name)
+
+
 def _is_open(note: Note) -> bool:
     return note.phase == Phase.OPEN.name
 

@@ -278,6 +278,16 @@ class View(Mapping):
                 flat = self._held.flats[kind] = torch.frombuffer(image, dtype=dtype, count=self.image_bytes // width)
         return self.tensor(name) if offset % width else flat.as_strided(shape, strides_of(shape), offset // width)
 
+    def _all_borrowed(self) -> Dict[str, Any]:
+        """As _borrowed() for each name. Its checks depend on the dtype alone, and take longer than making a tensor."""
+        found, flats = {}, self._held.flats if self.dtype is None and not self._is_copy else {}
+        for name, (kind, shape, offset, count) in self._tensors().items():
+            if (flat := flats.get(kind)) is None or not count or offset % (width := DTYPES[kind][1]):
+                found[name] = self._borrowed(name)
+            else:
+                found[name] = flat.as_strided(shape, strides_of(shape), offset // width)
+        return found
+
     def _values(self, name: str) -> "List[Tuple[NodeBox, Any]]":
         """A tensor with its place in the whole one, for those who need a part of it. A view of several nodes has more than one."""
         tensor = self._borrowed(name)
@@ -541,7 +551,7 @@ def set_evaluator(view: View, evaluator: Any) -> None:
 
 def borrowed_state(view: View) -> Dict[str, Any]:
     """As state_dict() of a single daemon's view, for a caller that drops the tensors before the view is closed."""
-    return {name: view._borrowed(name) for name in view._tensors()}  # noqa: SLF001
+    return view._all_borrowed()  # noqa: SLF001
 
 
 def stored_in(view: View, name: str) -> Stored:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import operator
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from itertools import chain
 from typing import Any
 
 import torch
@@ -22,7 +23,7 @@ from .stepper import Stepper, in_batches
 _PERIOD = 64  # Updates between comparisons. A write waits for at most one and a half periods.
 _ROUNDINGS = 4  # In one update, if a device rounds otherwise than the daemon.
 
-Pairs = list[tuple[torch.Tensor, torch.Tensor]]
+Pairs = Iterable[tuple[torch.Tensor, torch.Tensor]]
 """Tensors of the module, or slices of them, each with the values that it has unless the script has written to it."""
 
 
@@ -80,7 +81,7 @@ class Comparison:
         def compare(view: Tensors) -> None:
             own = [(one.table[one.key], stepper.own[one.name]) for one in mirror.places if one.name in stepper.own]
             differing.clear()
-            for tensor, value in self._sent(mirror, view) + own:
+            for tensor, value in chain(self._sent(mirror, view), own):
                 if not (_are_equal(tensor, value) or differing.get(_storage_of(tensor))):
                     differing[_storage_of(tensor)] = self._is_written(tensor, value)
 
@@ -95,7 +96,8 @@ class Comparison:
     def _sent(self, mirror: Mirror, view: Tensors) -> Pairs:
         """Leaves out the buffers of which the stepper has copies."""
         own = {_storage_of(place.raw()) for place in mirror.places if place.name in self._stepper.own}
-        return [pair for pair in self._pairs_of(view) if not own or _storage_of(pair[0]) not in own]
+        pairs = self._pairs_of(view)
+        return (pair for pair in pairs if _storage_of(pair[0]) not in own) if own else pairs
 
     def _is_written(self, tensor: torch.Tensor, value: torch.Tensor) -> bool:
         now, value = to_cpu(tensor), to_cpu(value)
@@ -109,8 +111,9 @@ class Comparison:
 
 
 def _are_equal(tensor: torch.Tensor, value: torch.Tensor) -> bool:
-    if tensor.is_cpu and value.is_cpu and tensor.dtype is value.dtype:  # to_cpu() takes longer than the comparison.
-        return are_equal(tensor, value)
+    # to_cpu() and the checks in are_equal() take longer than the comparison.
+    if tensor.is_cpu and value.is_cpu and (dtype := tensor.dtype) is value.dtype and dtype.itemsize > 1:
+        return torch.equal(tensor, value)
     return tensor.is_meta or are_equal(to_cpu(tensor), to_cpu(value, tensor.dtype))
 
 

@@ -32,12 +32,12 @@ def named_buffers_in(model: torch.nn.Module, recurse: bool = True) -> Named:
 
 def parameters_in(model: torch.nn.Module, recurse: bool = True) -> Iterator[Any]:
     """Equivalent to torch.nn.Module.parameters()."""
-    return (tensor for _, tensor in named_parameters_in(model, recurse))
+    return _unnamed(model, recurse, "_parameters")
 
 
 def buffers_in(model: torch.nn.Module, recurse: bool = True) -> Iterator[Any]:
     """Equivalent to torch.nn.Module.buffers()."""
-    return (tensor for _, tensor in named_buffers_in(model, recurse))
+    return _unnamed(model, recurse, "_buffers")
 
 
 def entries_in(model: torch.nn.Module) -> Iterator[tuple[str, Any, str, torch.Tensor, bool]]:
@@ -48,6 +48,16 @@ def entries_in(model: torch.nn.Module) -> Iterator[tuple[str, Any, str, torch.Te
                 if isinstance(tensor, torch.Tensor):
                     is_state = table is not vars(layer) and key not in layer._non_persistent_buffers_set
                     yield f"{path}.{key}" if path else key, table, key, tensor, is_state
+
+
+def _unnamed(model: torch.nn.Module, recurse: bool, table: str) -> Iterator[torch.Tensor]:
+    """Like _named(), which spends most of its time on the names."""
+    seen: dict[int, torch.Tensor] = {}
+    for _, layer in model.named_modules() if recurse else [("", model)]:
+        for tensor in getattr(layer, table).values():
+            if tensor is not None and id(tensor) not in seen:
+                seen[id(tensor)] = tensor
+                yield tensor
 
 
 def _named(layers: Iterable[tuple[str, torch.nn.Module]], table: str) -> Named:

@@ -99,7 +99,7 @@ static bool is_abandoned(int directory, const char *name, const char *own, bool 
 	const bool has_tags = strlen(name) == NAME_BYTES;
 	struct stat facts;
 
-	if (fstatat(directory, name, &facts, AT_SYMLINK_NOFOLLOW) < 0 || facts.st_uid != geteuid())
+	if (fstatat(directory, name, &facts, AT_SYMLINK_NOFOLLOW) < 0)
 		return false;
 	if (has_tags && memcmp(name + host_at, own + host_at, TAG_BYTES) == 0) {
 		struct flock byte = byte_of(name, F_WRLCK);
@@ -108,7 +108,8 @@ static bool is_abandoned(int directory, const char *name, const char *own, bool 
 	}
 	if (has_tags && is_only_writer && memcmp(name + output_at, own + output_at, TAG_BYTES) == 0)
 		return true;
-	return time(NULL) - facts.st_ctime > ABANDONED_SECONDS;
+	/* Only this guess asks for the owner, since a mount that maps owners shows no file as the user's own. */
+	return facts.st_uid == geteuid() && time(NULL) - facts.st_ctime > ABANDONED_SECONDS;
 }
 
 static void leftovers_remove(const char *parent, const char *own, bool is_only_writer)

@@ -24,7 +24,7 @@ ALLOWED = {
     "_ema/resume/names.py _is_imported_again stack": "multiprocessing does not say when it runs a script again.",
     "_ema/resume/script.py find_optimizers heap": "Only the optimizer tells a resume from a second stage.",
     "_ema/signals.py in_signal_handler stack": "Python does not say whether a signal handler is running.",
-    "_group/copies.py is_replicated heap": "A module has no link to its DDP wrapper.",
+    "_group/copies.py _wrappers heap": "A module has no link to its DDP wrapper.",
     "_models/holders.py _below heap": "The averaged module may be freed only if the script holds no part of it.",
     "_models/holders.py _held_among heap": "The same test.",
     "_models/holders.py _count heap": "The same test, which counts references here.",

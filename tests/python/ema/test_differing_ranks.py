@@ -356,6 +356,7 @@ def an_average_without_its_count():
         ema.ema.load_state_dict(average)
         with pytest.raises(emad.ScheduleError, match="no update count.*ema.updates"):
             ema.update(wrapped)
+        dist.barrier()
         ema.updates = 100_000
         ema.update(wrapped)
         torch.testing.assert_close(ema.ema.table.weight, average["table.weight"], rtol=1e-3, atol=0)

@@ -73,7 +73,7 @@ class ReplicaWeights:
         self._noted = {name: place for name, place in self._places.items() if name in averaged}
         if session.options.non_blocking:  # It promises that nothing writes to a frozen base model through .data.
             frozen = {name: one.raw() for name, one in self._noted.items() if not one.raw().requires_grad}
-            self._frozen = {name: one._version for name, one in frozen.items()}  # noqa: SLF001
+            self._frozen = {name: one._version for name, one in frozen.items()}
         before, self._sums = self._sums, self._checksums()
         was_trained, self._is_trained = self._is_trained, self._is_trained or before not in ({}, self._sums)
         mine = {**self._sums, _COUNT: session.record.count.updates}
@@ -197,7 +197,8 @@ def _norms_of(places: dict[str, Place], frozen: dict[str, int]) -> _Norms:
     """Does not wait for a GPU."""
     groups: _Norms = {}
     for name, place in places.items():
-        if (found := place.found()) is not None and (name not in frozen or frozen[name] != found._version):  # noqa: SLF001
+        found = place.found()
+        if found is not None and (name not in frozen or frozen[name] != found._version):
             tensor = place.table[place.key]
             names, tensors = groups.setdefault((tensor.dtype, tensor.device), ([], []))
             names.append(name)

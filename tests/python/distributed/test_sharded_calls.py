@@ -241,6 +241,10 @@ job = resumed(earlier)
 for saved in (earlier, other, newest, earlier):
     check_count(job.load(saved))
     dist.barrier()
+if layout == "replicas":
+    job.check().train(1).end()
+    dist.destroy_process_group()
+    sys.exit()
 alone(job, lambda: check_file(job, 3, job.expected))  # Reading the count has fetched no values.
 job.ema.close()
 dist.barrier()
@@ -258,6 +262,6 @@ dist.destroy_process_group()
 """
 
 
-@pytest.mark.parametrize("layout", ["shards", pytest.param("flat", marks=pytest.mark.long)])
+@pytest.mark.parametrize("layout", ["shards", "replicas", pytest.param("flat", marks=pytest.mark.long)])
 def test_the_update_count_is_that_of_the_loaded_weights(own_daemon, tmp_path, name, layout):
     run_ranks(own_daemon, ["-c", JOB + RESUMES + COUNTED, name, layout, tmp_path, "1"])

@@ -15,8 +15,10 @@ JOB = """
 import sys, time, warnings
 from multiprocessing.connection import Client
 import emad.torch, torch, torch.distributed as dist
+from emad._ema import replica_weights
 from emad._group import copies
 
+replica_weights._FIRST_SECONDS = replica_weights._LATER_SECONDS = 3600
 copies._NOTE_SECONDS_MIN = 3600  # a replica that waits in vain makes the test time out
 warnings.simplefilter("ignore", emad.DaemonWarning)
 address, failure, layout, kind, event = sys.argv[1:]

@@ -74,13 +74,16 @@ class ReplicaWeights:
         if session.options.non_blocking:  # It promises that nothing writes to a frozen base model through .data.
             frozen = {name: one.raw() for name, one in self._noted.items() if not one.raw().requires_grad}
             self._frozen = {name: one._version for name, one in frozen.items()}
+        if call >= _UPDATES_MAX:  # The first updates have failed, and the writer may have recovered before this rank.
+            self._is_early = False
+            return {}
         before, self._sums = self._sums, self._checksums()
         was_trained, self._is_trained = self._is_trained, self._is_trained or before not in ({}, self._sums)
         mine = {**self._sums, _COUNT: session.record.count.updates}
-        theirs = replicas.exchange_sums(str(call), mine, _LATER_SECONDS if before else _FIRST_SECONDS)
+        theirs = replicas.exchange_sums(str(call), mine, _LATER_SECONDS if call else _FIRST_SECONDS)
         is_enough = call + 1 >= (_UPDATES_MIN if self._is_trained else _UPDATES_MAX)
         self._is_early = theirs is not None and not is_enough
-        if theirs is None or theirs[_COUNT] != mine[_COUNT]:  # The writer has loaded or updated alone.
+        if theirs is None or theirs.get(_COUNT) != mine[_COUNT]:  # The writer has failed, or loaded or updated alone.
             return {}
         differing = {name for name, total in theirs.items() if mine.get(name, total) != total}
         if not was_trained and self._is_other_model(differing, target):

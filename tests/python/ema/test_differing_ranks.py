@@ -5,6 +5,7 @@ import copy
 import itertools
 import random
 import sys
+import time
 import warnings
 from pathlib import Path
 from unittest import mock
@@ -261,6 +262,16 @@ def equal_ranks_with_other_counts(rank):
     job.close()
 
 
+@mock.patch.object(copies, "_JOIN_SECONDS", 3600)
+def a_late_rank_0_is_not_taken_for_one_without_inputs(rank):
+    job = Job("ModelEmaV3", Net(), name="late-under-join").train(12)
+    job.optimizer.register_step_post_hook(lambda *_: time.sleep(0 if rank else 2))
+    with job.model.join():
+        job.train(1).check_module()
+    job.close()
+
+
+@mock.patch.object(copies, "_JOIN_SECONDS", 0.5)
 def uneven_inputs(rank):
     """Under join() each rank has rank 0's EMA, whichever has more batches."""
     for every, epochs in itertools.product((1, 2), ([(7, 5), (4, 6), (4, 6)], [(4, 6), (4, 4), (6, 4)])):
@@ -278,6 +289,7 @@ def uneven_inputs(rank):
         job.close()
 
 
+@mock.patch.object(copies, "_JOIN_SECONDS", 0.5)
 def later_reads_do_not_wait_for_the_updates_that_rank_0_has_left_out(rank):
     job = Job("ModelEmaV3", Net(), name="surplus").train(12)
     with job.model.join():
@@ -396,6 +408,7 @@ if __name__ == "__main__":
             equal_ranks_with_other_counts(dist.get_rank())
             equal_ranks_that_write_to_the_average(dist.get_rank())
         case "join":
+            a_late_rank_0_is_not_taken_for_one_without_inputs(dist.get_rank())
             uneven_inputs(dist.get_rank())
             later_reads_do_not_wait_for_the_updates_that_rank_0_has_left_out(dist.get_rank())
         case "start":

@@ -237,6 +237,14 @@ class Name:
         replaced, self.current = self.current, Run(root, list(root.values))
         return self.archive(replaced)
 
+    def start_from_state(self, version: Version, origin: object) -> None:
+        """The new run takes the place of the state's run if that is gone, so that its other states belong in it."""
+        if any(run.origin is origin for run in self.runs + self.hidden):
+            self.start(replace(version, parent=None, scores=set(), skipped=(), variants=list(version.variants)))
+        else:
+            self.start(version)
+            self.current.origin = origin
+
     def push(self, weights: np.ndarray, step: int | None = None, skipped: tuple[Version, ...] = ()) -> Version:
         run = self.current
         run.advance(

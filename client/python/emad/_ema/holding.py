@@ -77,10 +77,11 @@ class Holding:
         if not is_guess:
             self._freed_at = self._clocks
 
-    def on_asked(self) -> None:
-        """Called when the script has got the module from emad."""
+    def on_asked(self, is_alone: bool) -> None:
+        """Called when the script has got the module from emad. With `is_alone`, the other ranks may not have."""
         self.access_count += 1
-        if self._clocks not in self._asked:
+        # A teacher skips the collective of a read, so all ranks must agree on whether the module is one.
+        if not is_alone and self._clocks not in self._asked:
             self._asked = [*self._asked[-1:], self._clocks]
         self._is_pinned |= self._pusher.is_capturing()
         self.watch()

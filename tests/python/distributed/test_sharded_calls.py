@@ -242,6 +242,9 @@ for saved in (earlier, other, newest, earlier):
     check_count(job.load(saved))
     dist.barrier()
 if layout == "replicas":
+    job.ema.close()
+    dist.barrier()
+    check_count(job := resumed(earlier, optimizer=None))
     job.check().train(1).end()
     dist.destroy_process_group()
     sys.exit()

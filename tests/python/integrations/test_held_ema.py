@@ -103,9 +103,10 @@ def play(kind, name, folder, world=1, place="cpu", precision="32-true"):
             assert module.ema._engine.pusher.is_asynchronous and module.comparisons >= 1 + (resumed is None)
             trainer.strategy.barrier()
             module.ema.close()
-        has_copy = kind in ("AveragedModel", "ModelEmaV3") and place != "cpu" and trainer.is_global_zero
+        # DDP holds the averaged module, and one of 16 bits is then read from the daemon at each update.
+        is_refilled = kind in ("AveragedModel", "ModelEmaV3") and world > 1 and precision == "bf16-true"
         warned = [str(one.message) for one in caught if issubclass(one.category, emad.EmadWarning)]
-        assert ["GPU memory" in text for text in warned] == [True] * has_copy, warned
+        assert all(is_refilled and "each update takes" in text for text in warned), warned
         trainer.strategy.barrier()
         names._uses.clear()  # The next start is that of another process.
     for ema_name in name, None:

@@ -139,6 +139,7 @@ def fill_units(files, folder):
 FOREIGN_NAMES = [
     "_c10d_functional",
     "_apply", "_buffers", "_dynamo", "_emad_uncompiled", "_foreach_copy_", "_forward_pre_hooks", "_get_default_store", "_getframe", "_inner",
+    "_has_compatible_shallow_copy_type",
     "_metadata", "_modules", "_non_persistent_buffers_set", "_param_infos", "_parameters", "_shapes", "_shard_param_infos",
     "_shared_param_infos", "_state_dict_hooks", "_torchdynamo_orig_callable", "_utils", "_version",
 ]
